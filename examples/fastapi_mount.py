@@ -27,7 +27,7 @@ async def handle(message: mqlite.AsyncDelivery) -> None:
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     tokens = os.environ["QUEUE_TOKENS"].split(",")  # each grants an administrator's access
     async with await mqlite.open_async(os.environ.get("MQLITE_DB", "shop.db")) as mq:
-        # An update would reset the settings that an operator has changed.
+        # With `update=False`, a restart keeps a retry delay that an operator has changed.
         await mq.create_queue("orders", retry_initial_delay="2s", update=False)
         app.state.mq = mq
         app.mount("/queue", mqlite.asgi(mq, tokens=tokens))

@@ -41,7 +41,7 @@ def on_mail(mail: Mail, message: mqlite.Delivery) -> None:
 def main() -> None:
     with mqlite.open(os.environ["MQLITE_DB"]) as mq:
         for name in ("orders", "mails"):
-            # An update would reset the settings that an operator has changed.
+            # With `update=False`, a restart keeps a retry delay that an operator has changed.
             mq.create_queue(name, retry_initial_delay="10s", update=False)
         on_order.send(mq, Order(id=1, articles=["book", "pen"]))
         on_mail.send(mq, Mail(to="ada"), delay="1s")

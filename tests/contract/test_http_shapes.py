@@ -131,17 +131,20 @@ def test_negative_and_zero_delays_are_different_requests(world: World, post: Pos
     assert world.mq.peek("q")[0].state == "active"
 
 
-def test_a_reset_keeps_the_upstream_body_and_has_the_old_values_in_a_header(
-    world: World, post: Post
+@pytest.mark.parametrize(
+    ("added", "lease_ms"),
+    [({}, 30_000), ({"defaults": {}}, 60_000), ({"defaults": {"lock_duration_ms": 5}}, 60_000)],
+)
+def test_create_queue_resets_omitted_settings_only_without_defaults(
+    world: World, post: Post, added: dict[str, Any], lease_ms: int
 ) -> None:
-    config = {"lock_duration_ms": 60_000, "dedup_window_ms": 5}
-    for _ in range(2):
-        assert post("AdminService/CreateQueue", name="q", config=config) == {}
-    request = Request(
-        f"{world.mq.base_url}/mqlite.v1.AdminService/CreateQueue",
-        b'{"name": "q", "config": {"dedup_window_ms": 0}}',
-        {"Authorization": f"Bearer {TOKEN}"},
-    )
-    for reset in '{"lock_duration_ms":60000}', None:
-        with urlopen(request) as response:
-            assert (json.load(response), response.headers["mqlite-reset"]) == ({}, reset)
+    first = {"defaults": {"lock_duration_ms": 60_000, "dedup_window_ms": 9}}
+    assert post("AdminService/CreateQueue", name="n", config={"dedup_window_ms": 5}, **first) == {}
+
+    def stored() -> tuple[int, int]:
+        [config] = [each.config for each in world.mq.list_queues() if each.name == "n"]
+        return config.lock_duration_ms, config.dedup_window_ms
+
+    assert stored() == (60_000, 5)
+    assert post("AdminService/CreateQueue", name="n", config={"dedup_window_ms": 7}, **added) == {}
+    assert stored() == (lease_ms, 7)

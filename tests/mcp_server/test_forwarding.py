@@ -273,6 +273,14 @@ def test_create_queue_leaves_an_existing_queue_alone(stub: StubBroker, stub_agen
     assert stub.methods == ["ListQueues"]
 
 
+def test_create_queue_omits_defaults_for_the_go_broker(stub: StubBroker, stub_agent: Agent) -> None:
+    refusal = {"code": "invalid_argument", "message": 'json: unknown field "defaults"'}
+    responses = iter([(200, {"queues": []}), (400, refusal), (200, {})])
+    stub.behaviour = lambda *_: next(responses)
+    stub_agent.ok("create_queue", name="q")
+    assert stub.methods == ["ListQueues", "CreateQueue", "CreateQueue"]
+
+
 def test_a_malformed_queue_list_is_an_internal_error(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (200, {"queues": 7})
     assert stub_agent.call("create_queue", name="q").code == "internal"

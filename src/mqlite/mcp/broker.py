@@ -37,6 +37,10 @@ def tool_error(code: str, text: str) -> ToolError:
     return ToolError(f"error: {code}: {text}")
 
 
+class UnknownFieldError(ToolError):
+    """The broker does not know a field of the request."""
+
+
 def validate_endpoint_setting(text: str) -> str:
     """Validates the value of MQLITE_ENDPOINT, and returns it or the default. Raises InvalidArgument
     without quoting the value, which may contain a token."""
@@ -129,7 +133,9 @@ def _error_for_response(response: Response) -> ToolError:
     if envelope is None or not _ERROR_CODE.fullmatch(envelope.code):
         return _not_a_broker_error(response)
     lacks_operation = older_brokers.lacks_operation(response.status, envelope.message)
-    return tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
+    error = tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
+    lacks_field = older_brokers.find_unknown_field(response.status, envelope.message)
+    return UnknownFieldError(*error.args) if lacks_field else error
 
 
 def _not_a_broker_error(response: Response) -> ToolError:
