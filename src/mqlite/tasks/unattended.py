@@ -28,7 +28,7 @@ def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[Non
         other_queues = {
             queue.name
             for queue in all_queues
-            if queue.kind == "queue" and queue.config.max_counts == "failures"
+            if queue.kind == "queue" and queue.config.claim_order == "due_time"
         } - set(own_queues)
         if not other_queues:
             return

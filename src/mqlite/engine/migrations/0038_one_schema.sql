@@ -96,3 +96,6 @@ SELECT seq, 'unknown', job_id, '' FROM mqlite_unindexed ORDER BY seq;
 DROP TABLE mqlite_unindexed;
 DROP TABLE mqlite_orphans;
 DROP INDEX mqlite_jobs_unindexed;
+
+-- A snooze uses no attempt. Every queue is converted, because a default and a choice look alike.
+UPDATE mqlite_queues SET max_counts = 'failures' WHERE max_counts = 'deliveries';
