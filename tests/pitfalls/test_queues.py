@@ -17,8 +17,8 @@ def test_a_received_message_returns_after_30_seconds(mq, settings, repeats):
     assert len(mq.receive("videos")) == repeats
 
 
-@pytest.mark.parametrize(("settings", "dead"), [({}, 1), ({"max_counts": "failures"}, 0)])
-def test_snoozes_use_up_the_attempts_of_a_plain_queue(mq, settings, dead):
+@pytest.mark.parametrize(("settings", "dead"), [({}, 0), ({"max_counts": "deliveries"}, 1)])
+def test_snoozes_use_up_attempts_only_if_deliveries_count(mq, settings, dead):
     mq.create_queue("exports", **settings)
     mq.send("exports", "a")
     for _ in range(12):

@@ -76,6 +76,7 @@ MARKERS = {
     "mqlite_messages.state": "'deferred' with a row in mqlite_held_jobs: its task is paused",
     "mqlite_messages.properties": "with a payload_id: when a replayed message was published (ORIGINAL_TIME_SQL)",
     "mqlite_messages.body": "a tab, a carriage return and a tab mark a secret argument (mark_secret)",
+    "mqlite_queues.declarations": "JSON: what code has recently declared for this subscription (declaration_history.History)",
     "mqlite_queues.max_delivery_count": "1,000,000: no limit, as in an app's queues (UNLIMITED_DELIVERIES)",
     "mqlite_finished.seq": "negative: a message of a topic's history (IS_IN_HISTORY)",
     "mqlite_finished.queue_id": "0: a canceled dependent (KEPT_DEPENDENT_QUEUE_ID); -1: a canceled child"

@@ -99,3 +99,5 @@ DROP INDEX mqlite_jobs_unindexed;
 
 -- A snooze uses no attempt. Every queue is converted, because a default and a choice look alike.
 UPDATE mqlite_queues SET max_counts = 'failures' WHERE max_counts = 'deliveries';
+
+ALTER TABLE mqlite_queues ADD COLUMN declarations TEXT;
