@@ -305,7 +305,7 @@ def test_a_web_service_through_an_outage_and_a_rolling_deploy(start, tmp_path):
             new, _ = serve("orders.tracking", "--workers", "2")
             stop(old)
             old, _ = serve("old", "--reload")
-            eventually(lambda: any("is declared by" in each for each in mq.status().warnings))
+            eventually(lambda: any("finish the deploy" in each for each in mq.status().warnings))
             stop(old)
             done.set()
             publisher.result(PATIENCE_S)

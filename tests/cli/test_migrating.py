@@ -67,4 +67,6 @@ def test_negative_settings_of_create_queue(database: Path, cli: Run) -> None:
     )
     assert cli("create-queue", "q", *flags.split()).err == ""
     with mqlite.open(database) as mq:
-        assert mq.list_queues()[0].config == mqlite.QueueConfig(dlq_max_count=-1, dlq_max_age_ms=-1)
+        assert mq.list_queues()[0].config == mqlite.QueueConfig(
+            dlq_max_count=-1, dlq_max_age_ms=-1, max_counts="failures"
+        )

@@ -9,6 +9,8 @@ from contract.looks import DAY, HOUR, MINUTE, SECOND, counts, info, one
 from contract.ways import SERVERS, World
 from mqlite import QueueConfig
 from mqlite.queue import MQ
+from mqlite.requests.queues import CreateQueue
+from mqlite.requests.settings import ConfigFields
 from mqlite.stores.postgres.location import parse_location
 
 EVERYTHING = {
@@ -64,7 +66,7 @@ def test_a_queue_has_the_documented_defaults(mq: MQ) -> None:
         dlq_max_count=0,
         dlq_max_bytes=0,
         retry_initial_delay_ms=0,
-        max_counts="deliveries",
+        max_counts="failures",
         retain_completed_ms=0,
         keep_leases=False,
         claim_order="sequence",
@@ -83,9 +85,9 @@ def test_a_dead_letter_bound_of_none_means_unbounded(mq: MQ) -> None:
     assert (config.dlq_max_age_ms, config.dlq_max_count, config.dlq_max_bytes) == (-1, -1, -1)
 
 
-def test_an_update_resets_documented_settings_and_keeps_additional_ones(mq: MQ) -> None:
+def test_a_go_clients_update_resets_documented_settings_and_keeps_additional_ones(mq: MQ) -> None:
     mq.create_queue("q", **EVERYTHING)
-    mq.create_queue("q", max_delivery_count=4)
+    mq.do(CreateQueue(name="q", config=ConfigFields(max_delivery_count=4)))
     assert info(mq, "q").config == QueueConfig(
         max_delivery_count=4,
         retry_initial_delay_ms=SECOND,

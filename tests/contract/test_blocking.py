@@ -183,7 +183,9 @@ def test_discarding_expired_messages_is_refused_in_either_order(mq: MQ) -> None:
     create(mq)
     with pytest.raises(mqlite.InvalidArgument, match="needs dead_letter_on_expire"):
         mq.create_queue("q", dead_letter_on_expire=False)
-    assert info(mq, "q").config == mqlite.QueueConfig(block_on_dead_letter=True)
+    assert info(mq, "q").config == mqlite.QueueConfig(
+        block_on_dead_letter=True, max_counts="failures"
+    )
 
 
 def test_a_deleted_queue_leaves_no_setting_behind(world: World) -> None:

@@ -89,7 +89,7 @@ def test_a_deploy_updates_the_filter_and_the_declared_settings_only(mq):
     before = config_of(mq, "billing")
     prepare(mq, max_delivery_count=4, block_on_dead_letter=True)
     assert config_of(mq, "billing") == replace(
-        before, max_delivery_count=4, block_on_dead_letter=True
+        before, max_delivery_count=4, block_on_dead_letter=True, default_ttl_ms=0
     )
     assert mq.list_subscriptions() == [SubscriptionInfo(topic="orders", name="billing")]
     assert (mq.list_queues()[0].paused, mq.stats("billing").total) == (True, 1)
@@ -102,7 +102,7 @@ def test_an_existing_subscription_gets_no_defaults_but_a_warning(mq, caplog):
     assert "without a pause" not in caplog.text
     prepare(mq)
     assert "without a pause" in caplog.text
-    assert config_of(mq, "billing") == QueueConfig()
+    assert config_of(mq, "billing") == QueueConfig(max_counts="failures")
 
 
 def test_concurrent_starts_create_one_subscription(mq):

@@ -1,9 +1,11 @@
 """A program that creates its queues at each start, next to an operator who changes them."""
 
 import pytest
+from msgspec.structs import replace
 
 import mqlite
 from contract.looks import MINUTE, info
+from mqlite.requests.queues import create_if_missing
 
 CHANGES = {
     "lock_duration": "5m",
@@ -40,23 +42,20 @@ def test_without_an_update_conflicts_and_bad_arguments_are_still_refused(mq):
             mq.create_queue("audit", **arguments)
 
 
-def test_a_reset_logs_one_warning_whose_values_undo_it(mq, caplog):
+def test_an_update_changes_only_the_settings_that_it_names(mq, caplog):
+    mq.create_queue("audit", max_counts="deliveries", **CHANGES)
+    before = info(mq, "audit").config
+    mq.create_queue("audit")
+    mq.create_queue("audit", default_ttl=0)
+    assert info(mq, "audit").config == replace(before, default_ttl_ms=0)
+    assert not caplog.messages
+
+
+def test_automatic_creation_keeps_a_queue_that_has_appeared_meanwhile(mq):
     mq.create_queue("audit", **CHANGES)
-    mq.create_queue("audit")
-    mq.create_queue("audit")
-    assert info(mq, "audit").config == mqlite.QueueConfig()
-    [warning] = caplog.messages
-    assert ", ".join(f"{name}={value!r}" for name, value in sorted(CHANGES.items())) in warning
-    assert "update=False" in warning
-    assert "update_queue" in warning
-
-
-def test_the_reset_of_unlimited_attempts_shares_that_warning(mq, caplog):
-    mq.create_queue("audit", max_delivery_count=1_000_000)
-    mq.create_queue("audit")
-    [warning] = caplog.messages
-    assert "had max_delivery_count=1000000;" in warning
-    assert "run: mqlite create-queue audit --max-delivery 1000000" in warning
+    before = info(mq, "audit")
+    mq.do(next(create_if_missing("audit", lock_duration="1s")))
+    assert info(mq, "audit") == before
 
 
 def test_an_update_that_resets_nothing_logs_nothing(mq, caplog):

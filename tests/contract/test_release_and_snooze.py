@@ -176,6 +176,7 @@ def test_a_snooze_is_not_compared_with_a_maximum_that_was_lowered(mq: MQ) -> Non
 
 
 def test_a_snooze_can_exceed_the_delivery_limit_when_deliveries_count(mq: MQ, queue: str) -> None:
+    mq.update_queue(queue, max_counts="deliveries")
     for _ in range(2):
         one(mq, queue).abandon(snooze=True)
     one(mq, queue).abandon(delay="1h", snooze=True)

@@ -487,15 +487,15 @@ class Cases(SimpleTestCase):
         failed = self.worked(give_up.enqueue())
         assert (failed.status, classes(failed)) == ("FAILED", [mqlite.Reject])
 
-    def test_a_reset_of_a_queue_advises_the_option_that_the_site_has(self) -> None:
+    def test_a_queue_keeps_the_settings_that_the_option_omits(self) -> None:
         self.configure(QUEUE={"dlq_max_age": "14d"})
-        with self.assertLogs("mqlite") as logs:
+        with self.assertNoLogs("mqlite", "WARNING"):
             self.configure(QUEUE={"dlq_max_count": 1000})
-        assert len(logs.output) == 2  # one for each queue
-        for warning in logs.output:
-            assert "had dlq_max_age='14d'" in warning
-            assert warning.endswith("add them to the backend's option QUEUE")
-            assert "update=False" not in warning
+        with default_task_backend.open() as mq:
+            configs = [queue.config for queue in mq.list_queues()]
+        assert {(each.dlq_max_age_ms, each.dlq_max_count) for each in configs} == {
+            (14 * 86_400_000, 1000)
+        }
 
     def test_a_missing_queue_asks_for_migrate(self) -> None:
         with self.settings(TASKS={"default": settings.TASKS["default"] | {"QUEUES": ["new"]}}):

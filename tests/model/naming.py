@@ -12,21 +12,20 @@ from mqlite.types.queues import BlockedGroup
 from .claiming import running_in_line
 from .world import EXTENSIONS, SETTINGS, STATES, Queue, Refused, Row, Topic, World
 
+NEW_QUEUE = SETTINGS | EXTENSIONS | {"max_counts": "failures"}
+
 
 def create_queue(world: World, name: str, kind: str, settings: dict[str, Any]) -> None:
-    given = {**SETTINGS, **EXTENSIONS, **settings}
-    _check(given)
     if name in world.topics:
         raise Refused("NameConflict")
     queue = world.queues.get(name)
-    if queue is None:
-        _insert(world, name, kind, given)
-        return
-    if queue.kind != kind:
+    if queue is not None and queue.kind != kind:
         raise Refused("NameConflict")
-    kept = {key: queue.settings[key] for key in EXTENSIONS}
-    merged = {**SETTINGS, **kept, **settings}
+    merged = (NEW_QUEUE if queue is None else queue.settings) | settings
     _check(merged)
+    if queue is None:
+        _insert(world, name, kind, merged)
+        return
     queue.settings = merged
     for row in queue.rows:
         row.blocks &= queue.block_on_dead_letter and queue.is_grouped(row)
@@ -55,7 +54,7 @@ def subscribe(world: World, topic: str, name: str) -> None:
     if name not in world.subscribed and name in world.subscriptions(topic):
         raise Refused("NameConflict")
     if queue is None:
-        _insert(world, name, "subscription", {**SETTINGS, **EXTENSIONS})
+        _insert(world, name, "subscription", dict(NEW_QUEUE))
     world.subscribed[name] = topic
     world.topics.setdefault(topic, Topic())
 

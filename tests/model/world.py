@@ -21,7 +21,7 @@ SETTINGS: dict[str, Any] = {
     "dlq_max_count": 0,
     "dlq_max_bytes": 0,
 }
-"""Documented settings: left out of an update they return to their default."""
+"""The settings of the Go program."""
 
 EXTENSIONS: dict[str, Any] = {
     "retry_initial_delay_ms": 0,
@@ -34,7 +34,7 @@ EXTENSIONS: dict[str, Any] = {
     "claim_order": "sequence",
     "block_on_dead_letter": False,
 }
-"""Additional settings: left out of an update they keep their value."""
+"""Additional settings."""
 
 KEY_RETAINED_MS = 24 * 3600 * 1000
 """For how long what was published under a key is kept where a queue retains nothing."""

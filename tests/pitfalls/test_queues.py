@@ -48,7 +48,7 @@ def test_a_filter_that_compares_a_missing_field_skips_the_message(mq, total, mat
 
 
 @pytest.mark.parametrize(("options", "kept"), [({}, 0), ({"update": False}, 1)])
-def test_an_old_worker_restores_its_filter_when_it_starts(mq, options, kept):
+def test_an_old_worker_restores_its_filter_if_no_new_one_runs(mq, options, kept):
     old, new = mqlite.Workers(), mqlite.Workers()
     old.subscriber("orders", "billing", expr='subject == "placed"', **options)(lambda _: None)
     new.subscriber("orders", "billing", expr='subject != ""', **options)(lambda _: None)

@@ -22,7 +22,7 @@ def test_a_new_child_continues_the_wait(site):
     site.mq.publish("orders", json="text")
     site.start("--max-jobs-per-child", "1", app="shop:workers")
     eventually(lambda: site.mq.stats("billing").dead_lettered)
-    assert "'false' is declared by" in str(site.mq.status().warnings)
+    assert "declared 'false'); finish the deploy" in str(site.mq.status().warnings)
 
 
 def test_a_start_hook_can_stop_the_worker(site):

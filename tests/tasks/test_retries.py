@@ -96,7 +96,9 @@ def test_the_app_sets_defaults_and_plain_queues_keep_theirs():
         mq.create_queue("plain")
         job = run_out(failing(app)[0])
         assert (job.queue, job.attempts) == ("mail", 2)
-        assert {q.name: q.config for q in mq.list_queues()}["plain"] == mqlite.QueueConfig()
+        assert {q.name: q.config for q in mq.list_queues()}["plain"] == mqlite.QueueConfig(
+            max_counts="failures"
+        )
 
 
 @pytest.mark.parametrize("old_has_it", [False, True])

@@ -155,7 +155,7 @@ def test_declaring_keeps_a_queues_settings_and_a_consumer_applies_the_lease(make
         take(connection, [Queue("celery")], 1)
     [config] = [queue.config for queue in site.mq.list_queues()]
     assert config == mqlite.QueueConfig(
-        lock_duration_ms=120_000, max_delivery_count=3, dlq_max_count=7
+        lock_duration_ms=120_000, max_delivery_count=3, dlq_max_count=7, max_counts="failures"
     )
 
 
