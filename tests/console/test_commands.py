@@ -19,6 +19,7 @@ from console.tab import Tab
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
 from mqlite.types.messages import MessageData
+from mqlite.types.queues import NEW_QUEUE_DEFAULTS
 
 MESSAGE = {
     "body": "aXQncyAkSE9NRQ==",
@@ -38,7 +39,7 @@ SETTINGS = {
     "retry_jitter": 0.5,
 }
 STEPS: list[tuple[str, dict[str, Any]]] = [
-    ("AdminService/CreateQueue", {"name": "-odd 'one'", "config": SETTINGS}),
+    ("AdminService/CreateQueue", {"name": "-odd 'one'", "defaults": SETTINGS | NEW_QUEUE_DEFAULTS}),
     ("QueueService/Send", {"queue": "-odd 'one'", "messages": [MESSAGE], "ttl_ms": 3_600_000}),
     ("AdminService/PauseQueue", {"name": "-odd 'one'"}),
     (
@@ -48,7 +49,12 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
     ("AdminService/CreateTopic", {"name": "events"}),
     (
         "AdminService/Subscribe",
-        {"topic": "events", "name": "billing", "filter": {"expr": "subject != 'a'"}},
+        {
+            "topic": "events",
+            "name": "billing",
+            "filter": {"expr": "subject != 'a'"},
+            "defaults": NEW_QUEUE_DEFAULTS,
+        },
     ),
     (
         "QueueService/Publish",

@@ -491,8 +491,7 @@ class Cases(SimpleTestCase):
         self.configure(QUEUE={"dlq_max_age": "14d"})
         with self.assertNoLogs("mqlite", "WARNING"):
             self.configure(QUEUE={"dlq_max_count": 1000})
-        with default_task_backend.open() as mq:
-            configs = [queue.config for queue in mq.list_queues()]
+        configs = [queue.config for queue in self.mq.list_queues()]
         assert {(each.dlq_max_age_ms, each.dlq_max_count) for each in configs} == {
             (14 * 86_400_000, 1000)
         }
