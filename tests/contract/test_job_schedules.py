@@ -113,12 +113,19 @@ def test_a_high_delivery_count_alone_makes_no_task_queue(mq, caplog, order):
     assert ("tasks set their own retries" in caplog.text) == bool(order)
 
 
+def test_the_order_alone_makes_no_task_queue(mq, caplog):
+    mq.create_queue("q", claim_order="due_time")
+    mq.update_queue("q", default_ttl="1h")
+    assert not caplog.messages
+
+
 def test_an_update_of_a_queue_warns_if_it_cuts_tasks_short(mq, caplog):
     mq.create_queue("q", max_delivery_count=3)
     for lease in "1m", "2m":
         mq.create_queue(
-            "q", lock_duration=lease, max_delivery_count=1_000_000, max_counts="failures"
+            "q", lock_duration=lease, max_delivery_count=1_000_000, claim_order="due_time"
         )
-    assert "allows only" not in caplog.text
     mq.create_queue("q", lock_duration="5m")
+    assert "allows only" not in caplog.text
+    mq.create_queue("q", max_delivery_count=10)
     assert "run: mqlite create-queue q --max-delivery 1000000" in caplog.text
