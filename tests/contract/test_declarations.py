@@ -102,7 +102,9 @@ def test_an_existing_subscription_gets_no_defaults_but_a_warning(mq, caplog):
     assert "without a pause" not in caplog.text
     prepare(mq)
     assert "without a pause" in caplog.text
-    assert config_of(mq, "billing") == QueueConfig(max_counts="failures")
+    assert config_of(mq, "billing") == QueueConfig(
+        max_counts="failures", retry_max_delay_ms=3_600_000
+    )
 
 
 def test_concurrent_starts_create_one_subscription(mq):
