@@ -27,7 +27,8 @@ OPERATIONS = {
     and ask.__module__ == module.name
     and str(inspect.signature(ask).return_annotation).startswith(("RequestGenerator[", "Request["))
     and not name.startswith("_")
-    and name not in ("find_schedule", "add_similar_names", "finish_replay")  # helpers
+    and name
+    not in ("find_schedule", "add_similar_names", "finish_replay", "create_if_missing")  # helpers
     and not module.name.endswith(("current_messages", "name_checks", "task_facts"))
 }
 HANDLES = (mqlite.Embedded, mqlite.AsyncEmbedded, mqlite.Client, mqlite.AsyncClient)

@@ -180,7 +180,7 @@ def test_discarding_expired_messages_is_refused_in_either_order(mq: MQ) -> None:
     mq.create_queue("q", dead_letter_on_expire=False)
     with pytest.raises(mqlite.InvalidArgument, match="needs dead_letter_on_expire"):
         create(mq, dead_letter_on_expire=False)
-    create(mq)
+    create(mq, dead_letter_on_expire=True)
     with pytest.raises(mqlite.InvalidArgument, match="needs dead_letter_on_expire"):
         mq.create_queue("q", dead_letter_on_expire=False)
     assert info(mq, "q").config == mqlite.QueueConfig(

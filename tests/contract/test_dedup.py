@@ -178,7 +178,7 @@ def test_a_changed_window_takes_effect_immediately(world: World) -> None:
     mq.create_queue("q", dedup_window="1m")
     second = mq.send("q", b"a", message_id="1")
     assert second != first
-    mq.create_queue("q")
+    mq.create_queue("q", dedup_window=0)
     assert mq.send("q", b"a", message_id="1") not in (first, second)
 
 
@@ -230,7 +230,7 @@ def test_the_janitor_prunes_also_when_every_window_is_off(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", dedup_window="1h")
     mq.send("q", b"a", message_id="1")
-    mq.create_queue("q")
+    mq.create_queue("q", dedup_window=0)
     world.later(MINUTE)
     assert world.rows("SELECT 1 FROM mqlite_dedup") == []
 

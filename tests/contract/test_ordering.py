@@ -216,7 +216,7 @@ def test_switching_away_from_strict_fifo_unblocks_the_existing_messages(mq: MQ) 
     mq.create_queue("q", ordering_mode="strict_fifo")
     mq.send_batch("q", grouped(("g", "1"), ("g", "2"), ("h", "3"), ("", "4")))
     one(mq, "q")
-    mq.create_queue("q")
+    mq.create_queue("q", ordering_mode="standard")
     assert bodies(mq.receive("q", max_messages=10)) == [b"3", b"4"]
 
 

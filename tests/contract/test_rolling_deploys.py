@@ -69,9 +69,9 @@ def test_disputed_filters_are_named_while_their_worker_lives(world, mq, caplog):
     assert not mq.status().warnings
     release(OLD, int).prepare(mq)
     assert "in use by worker 'web-1'" in caplog.text
-    assert "declared by worker 'web-1'" in mq.status().warnings[0]
+    assert "the code of worker 'web-1'" in mq.status().warnings[0]
     world.later(31_000)
-    assert "declared by" not in str(mq.status().warnings)
+    assert "differs from" not in str(mq.status().warnings)
 
 
 @pytest.mark.parametrize("type_", [int, None])

@@ -133,7 +133,7 @@ def test_a_producer_follows_changes_of_its_queue(mq, other, monkeypatch, send, h
     assert producer.value(f"mq.{send}").startswith("NotFound")
     mq.create_queue("q", ordering_mode="group_fifo")
     assert producer.value(f"mq.{send}").startswith("GroupRequired")
-    mq.create_queue("q", default_ttl="1h")
+    mq.create_queue("q", ordering_mode="standard", default_ttl="1h")
     producer.run(f"mq.{send}")
     [message] = mq.peek("q")
     assert message.expires_at_ms == message.enqueued_at_ms + 3_600_000

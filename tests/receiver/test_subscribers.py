@@ -271,7 +271,9 @@ def test_a_listen_key_is_told_what_to_run(file_mq, mq, caplog, queues):
         assert "lock_duration_ms (stored 30000, declared 90000)" in warning
         assert file_mq.list_subscriptions() == mq.list_subscriptions()
         run_remedy(warning, url)
+        # The commands record no declaration, so nothing resets what only `first` names.
         second.prepare(mq)
+        mq.update_queue("billing", block_on_dead_letter=True, dlq_max_age=None)
         assert file_mq.list_subscriptions() == mq.list_subscriptions()
         assert file_mq.list_queues()[0].config == mq.list_queues()[0].config
 

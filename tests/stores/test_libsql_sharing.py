@@ -81,7 +81,7 @@ def test_changed_queues_take_effect_in_the_next_operation(pair):
     other.create_queue("q", ordering_mode="group_fifo")
     with pytest.raises(mqlite.GroupRequired):
         one.send("q", "no group")
-    other.create_queue("q")
+    other.create_queue("q", ordering_mode="standard")
     one.send("q", "no group")
     other.delete_queue("q", discard_messages=True)
     with pytest.raises(mqlite.NotFound):
