@@ -169,7 +169,7 @@ def test_a_stale_cached_name_causes_no_refusal_in_another_process() -> None:
         with pytest.raises(mqlite.GroupRequired):
             there.send("q", "x")
         here.delete_queue("q")
-        here.create_queue("q", ordering_mode="standard")
+        here.create_queue("q")
         assert there.send("q", "x")
         here.create_topic("t")
         assert there.send("t", "x") == 0
