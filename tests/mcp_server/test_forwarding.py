@@ -54,6 +54,7 @@ ROUTES = {
 LEASE = {"queue": "q", "seq_number": 5, "lock_token": "t"}
 REQUESTS: dict[str, dict[str, Any]] = {
     **EXAMPLES,
+    "create_queue": {"name": "q", "defaults": {"max_counts": "failures"}},
     "send": {
         "queue": "q",
         "messages": [{"body": "aGVsbG8=", "message_id": "m1", "group_id": "g1"}],
