@@ -356,7 +356,7 @@ class JobModel:
             lock_duration=LEASE_MS / 1000,
             max_delivery_count=ATTEMPTS,
             keep_leases=True,
-            **QUEUES[queue],
+            **{"max_counts": "deliveries"} | QUEUES[queue],
         )
 
     def _some_job(self, queue: str, batch: list[OutJob], *, fresh: bool = False) -> OutJob:
