@@ -17,8 +17,8 @@ def test_a_received_message_returns_after_30_seconds(mq, settings, repeats):
     assert len(mq.receive("videos")) == repeats
 
 
-@pytest.mark.parametrize(("settings", "dead"), [({}, 1), ({"max_counts": "failures"}, 0)])
-def test_snoozes_use_up_the_attempts_of_a_plain_queue(mq, settings, dead):
+@pytest.mark.parametrize(("settings", "dead"), [({}, 0), ({"max_counts": "deliveries"}, 1)])
+def test_snoozes_use_up_attempts_only_if_deliveries_count(mq, settings, dead):
     mq.create_queue("exports", **settings)
     mq.send("exports", "a")
     for _ in range(12):
@@ -48,7 +48,7 @@ def test_a_filter_that_compares_a_missing_field_skips_the_message(mq, total, mat
 
 
 @pytest.mark.parametrize(("options", "kept"), [({}, 0), ({"update": False}, 1)])
-def test_an_old_worker_restores_its_filter_when_it_starts(mq, options, kept):
+def test_an_old_worker_restores_its_filter_if_no_new_one_runs(mq, options, kept):
     old, new = mqlite.Workers(), mqlite.Workers()
     old.subscriber("orders", "billing", expr='subject == "placed"', **options)(lambda _: None)
     new.subscriber("orders", "billing", expr='subject != ""', **options)(lambda _: None)
