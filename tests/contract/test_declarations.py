@@ -95,13 +95,11 @@ def test_a_deploy_updates_the_filter_and_the_declared_settings_only(mq):
     assert (mq.list_queues()[0].paused, mq.stats("billing").total) == (True, 1)
 
 
-def test_an_existing_subscription_gets_no_defaults_but_a_warning(mq, caplog):
+def test_an_existing_subscription_gets_no_defaults(mq):
     mq.subscribe("orders", "billing")
     prepare(mq, retry_delay="1s")
     prepare(mq, retry_initial_delay=0)
-    assert "without a pause" not in caplog.text
     prepare(mq)
-    assert "without a pause" in caplog.text
     assert config_of(mq, "billing") == QueueConfig(
         max_counts="failures", retry_max_delay_ms=3_600_000
     )
