@@ -54,3 +54,7 @@ def test_an_empty_field_is_refused_over_http(mq):
             assert post(**{name: ""})["message"].startswith(f"{name} must not be empty")
         assert post(action="update", priority=1, queue="")["count"] == 1
         assert post(cursor="", reason="", task=None)["count"] == 1
+
+
+def test_an_empty_state_is_refused(mq, cli):
+    assert "--state must not be empty" in cli("bulk", "delete", "--queue", "q", "--state", "").err

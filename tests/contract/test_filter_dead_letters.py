@@ -60,6 +60,7 @@ def test_a_redrive_delivers_deletes_or_keeps(
     mq.subscribe("t", "s", expr=f"{CORRECTED} && body_json.total != 600")
     assert mq.redrive("s", target=target) == MoveResult(3, filtered_out=1, filter_errors=1)
     assert totals(mq, "s", "dead_lettered") == ["many"]
+    assert "float(" in mq.peek("s", state="dead_lettered")[0].dead_letter_description
     assert totals(mq, target or "s", "active") == ["500", 600]
     assert totals(mq, target or "s", "scheduled") == ["700"]
     world.later(3_600_000)

@@ -6,6 +6,8 @@ import pytest
 
 import mqlite
 from client import stub
+from mqlite.receiver.dispatcher import settling
+from mqlite.receiver.outcome_settlement import settle_claim
 from mqlite.stores import driver
 from receiver.driving import handle_until_empty
 from support.patience import eventually
@@ -87,10 +89,18 @@ def test_abandon_and_an_expired_lease_redeliver_immediately(world, mq):
     assert mq.receive("q")[0].delivery_count == 3
 
 
-def test_a_failed_batch_stays_together(world, mq):
+def test_a_failed_batch_stays_together_although_each_settlement_takes_time(world, mq, monkeypatch):
+    def settle_slowly(*arguments):
+        is_dead_letter = settle_claim(*arguments)
+        world.clock._now += 10  # `advance` would wait for the thread that calls it.
+        world.clock._elapsed += 10
+        return is_dead_letter
+
+    monkeypatch.setattr(settling, "settle_claim", settle_slowly)
     mq.send_batch("q", ["x"] * 20)
+    failed_at = world.clock.now()
     handle_until_empty(world, fail, batch=20)
-    assert [each.visible_at_ms - world.clock.now() for each in mq.peek("q")] == [2000] * 20
+    assert [each.visible_at_ms - failed_at for each in mq.peek("q")] == [2000] * 20
 
 
 def test_a_manual_clock_skips_the_pauses(world):
@@ -143,4 +153,5 @@ def test_the_go_broker_gets_the_pause_as_a_delay():
     workers.worker("q")(lambda message: 1 / 0)
     with stub.serving(behave) as broker, mqlite.connect(broker.url) as mq, workers.background(mq):
         eventually(lambda: delays)
-    assert delays == [8000]
+    assert len(delays) == 1
+    assert 4000 < delays[0] <= 8000  # The time since the failure counts.
