@@ -177,12 +177,12 @@ def test_an_outbox_reports_a_missing_or_outdated_schema(
     mq: mqlite.Embedded, connect: Connect
 ) -> None:
     connection = connect()
-    with pytest.raises(mqlite.SchemaMismatch, match=r"'nobody'.*no queue.*mqlite\.open"):
+    with pytest.raises(mqlite.SchemaMismatch, match=r"'nobody'.*no queue.*mqlite migrate"):
         mqlite.outbox(connection, schema="nobody").send("q", b"never")
     with pytest.raises(mqlite.InvalidArgument, match="schema"):
         mqlite.outbox(connection, schema='a"; DROP')
     connection.execute("DELETE FROM mqlite_ledger WHERE version > 1")
-    with pytest.raises(mqlite.SchemaMismatch, match="another version"):
+    with pytest.raises(mqlite.SchemaMismatch, match="earlier version"):
         mqlite.outbox(connection, schema=schema_of(connection)).send("q", b"never")
 
 

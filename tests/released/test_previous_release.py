@@ -62,7 +62,7 @@ def in_own_transaction():
         transaction.send("q")
 
 def use_key():
-    with mq.serving(tokens=["token-of-the-administrator"]) as address:
+    with mq.serving(tokens=["x" * 32]) as address:
         mqlite.connect(address, token=token, retries=0).send("audit")
 
 calls = {"open": lambda: mqlite.open(url)}

@@ -186,7 +186,7 @@ def test_each_failed_job_is_one_event_and_one_failed_span(site, in_process):
 @pytest.mark.parametrize("flags", [[], ["--in-process"], ["--max-jobs-per-child", "1"]], ids=str)
 def test_a_job_that_a_delivery_limit_ends_is_one_event(site, flags):
     worker = start(site, TRACKED, *flags)
-    site.mq.create_queue("other", max_delivery_count=1)
+    site.mq.create_queue("other", max_delivery_count=1, max_counts="deliveries")
     expected = {"error": "ZeroDivisionError", "retry": "Reject", "snooze": "Reject"}
     for task in expected:
         assert site.finished(call(site, task, "other")).state == "failed"
