@@ -60,7 +60,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     """
 
     is_mqlite: Final = True
-    """Lets the patches in `hooks.py` tell this channel from those of other transports."""
+    """Lets the patches in `hooks.py` distinguish this channel from those of other transports."""
 
     def __init__(self, transport: ChannelOwner) -> None:
         self.connection: ChannelOwner | None = transport
