@@ -64,14 +64,14 @@ def make_app(url, **settings):
             time.sleep(0.02)
         return self.request.delivery_info["redelivered"]
 
-    @task()
+    @task(ignore_result=True)
     def held(path):
         """Like `gated`, but is acknowledged when it starts, and does not use the database."""
         note(path, os.getpid())
         while not Path(f"{path}.open").exists():
             time.sleep(0.02)
 
-    @task()
+    @task(ignore_result=True)
     def nap(path, text):
         note(path, text)
         time.sleep(0.1)

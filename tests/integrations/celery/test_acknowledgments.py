@@ -24,7 +24,7 @@ def start_worker(site, pool):
     if pool == "gevent":
         pytest.importorskip("gevent")
     options = ["-c", "1", "--without-heartbeat", "--without-gossip"]
-    settings = {"task_ignore_result": True, "worker_prefetch_multiplier": 2 * COUNT}
+    settings = {"worker_prefetch_multiplier": 2 * COUNT}
     return site.worker("-P", pool, *options, **settings)
 
 
