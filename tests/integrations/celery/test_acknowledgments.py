@@ -117,7 +117,7 @@ def test_heartbeats_and_commands_go_on_while_an_acknowledgment_is_overdue(make_s
     site.task("held").delay(str(tmp_path / "gate"))
     for number in range(3):
         site.task("nap").delay(str(tmp_path / "notes"), number)
-    site.worker("-c", "1", "--heartbeat-interval", "0.2")
+    site.worker("-c", "1", "--heartbeat-interval", "1")
     until(lambda: (stats := site.mq.stats("celery")).total == stats.locked == 3)
     first = site.mq.peek("celery")[0]
     table = f"{parse_location(site.location).schema}.mqlite_messages"
