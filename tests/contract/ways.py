@@ -152,9 +152,15 @@ class World:
         """Until so many long polls of the queue are asleep."""
         queue_id = self._id(queue)
         store: Any = self.core.store
-        # A registered receiver checks once more before it sleeps; on a server, in another thread.
+        # On a server, a worker's last claim may still be under way in another thread.
         looking = (lambda: insight.merging(store)) if self.way in SERVERS else (lambda: False)
-        eventually(lambda: store.waiters.count_waiters(queue_id) == number and not looking())
+        eventually(
+            lambda: (
+                store.waiters.count_waiters(queue_id) == number
+                and not insight.still_claiming(store, queue_id)
+                and not looking()
+            )
+        )
 
     @contextmanager
     def wakes(self, queue: str) -> Iterator[list[int]]:

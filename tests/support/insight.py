@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mqlite.clock import ManualClock
+from mqlite.embedded.worker_wakeups import _CallbackEvent
 from mqlite.engine.effects import CountMessageEvent, Effect
 from mqlite.stores.waiters import ThreadWaiter, Waiters
 
@@ -79,6 +80,17 @@ def merging(store: Any) -> bool:
 def asleep(store: Any) -> bool:
     """Whether any receiver waits for messages."""
     return bool(store.waiters._sleeping)
+
+
+def still_claiming(store: Any, queue_id: int) -> bool:
+    """Whether a long poll has registered as a receiver, but has not begun to sleep. It claims once
+    more in between, and passes on a wake-up that arrives during that claim."""
+    with store.clock._lock:
+        blocked = {wait._event for wait in store.clock._waits}
+    receivers = [*store.waiters._sleeping.get(queue_id, ())]
+    # A worker registers a callback instead of an event, and does not sleep on it.
+    events = [each.event for each in receivers if not isinstance(each.event, _CallbackEvent)]
+    return not blocked.issuperset(events)
 
 
 def writing(store: Any) -> Any:
