@@ -15,7 +15,10 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 import mqlite
+from released import recordings
+from released.history import PREVIOUS
 from support import postgres
+from support.databases import objects
 from support.patience import PATIENCE_S, eventually, lines
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
@@ -224,6 +227,23 @@ def test_migrate_creates_the_queue_first_and_check_notices_what_is_missing(
     with (tmp_path / "settings.py").open("a") as settings:
         settings.write("\nTASKS['default']['QUEUES'] += ['new']")
     assert manage(tmp_path, "migrate", "--check").returncode == 1
+
+
+def test_only_migrate_upgrades_an_earlier_schema_on_postgresql(tmp_path: Path) -> None:
+    more = "INSTALLED_APPS = ['mqlite.integrations.django']\n"
+    more += "TASKS['default']['OPTIONS'] = {'SCHEMA': 'mqlite'}"
+    with recordings.loaded(PREVIOUS, "postgres", tmp_path) as url:
+        name = conninfo_to_dict(url.removesuffix("&schema=mqlite"))["dbname"]
+        write_settings(tmp_path, {"default": on_postgresql() | {"NAME": name}}, more)
+        before = objects(url)
+        assert "out of date" in manage(tmp_path, "migrate", "--check").stderr
+        refused = manage(tmp_path, "mqlite_worker", "--until-empty")
+        assert (refused.returncode, "run `mqlite migrate`" in refused.stderr) == (1, True)
+        assert objects(url) == before
+        assert manage(tmp_path, "migrate").returncode == 0
+        assert manage(tmp_path, "migrate", "--check").returncode == 0
+        with mqlite.open(url) as mq:
+            assert {"default", "mail", "orders"} <= {queue.name for queue in mq.list_queues()}
 
 
 MANAGE = """
