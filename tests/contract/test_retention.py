@@ -83,6 +83,19 @@ def test_age_counts_from_the_send_and_is_strict(make_world: Make) -> None:
     assert dead(mq) == []
 
 
+def test_dead_letters_that_are_too_old_make_room_for_a_new_one(make_world: Make) -> None:
+    world = make_world(dlq_max_age="1h", dlq_max_count=2)
+    mq = world.mq
+    mq.create_queue("q", lock_duration="3h")
+    first = mq.send("q", b"fails last")
+    held = one(mq, "q")
+    dead_letter(mq, "q", b"a", b"b")
+    world.clock.advance(2 * HOUR)
+    held.reject()
+    world.maintain()
+    assert dead(mq) == [first]
+
+
 def test_a_queue_has_its_own_bounds_inherits_or_opts_out(make_world: Make) -> None:
     world = make_world(dlq_max_count=3)
     mq = world.mq
