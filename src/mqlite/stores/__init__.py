@@ -24,7 +24,7 @@ A *store* manages the connections and transactions of one database. The stores s
 - An *interrupt* is an exception, such as KeyboardInterrupt, that a signal handler can raise almost
   anywhere in the main thread.
 
-In SQL, `seq` is a message's sequence number, and `lock_token` identifies its lease. `fifo_group` names
-its FIFO group, whose messages are delivered in order. A *job* has a row in `mqlite_jobs`, and also
-a message while it is waiting or running.
+In SQL, `seq` is a message's sequence number, and `lock_token` identifies its lease. The messages of
+a `fifo_group` are delivered in order. A *job* has a row in `mqlite_jobs`, and also a message while it
+is waiting or running.
 """

@@ -60,9 +60,8 @@ def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Seque
         params = (*params[:index], *list_parameters, *params[index + 1 :])
         rewritten = True
     if rewritten:
-        # Some of mqlite's statements have `fifo_group = value` in a subquery, where `fifo_group` is a column of
-        # the messages table and `value` is an item of the list. After the rewrite, Turso can
-        # resolve `value` in a subquery only if it is qualified with the alias.
+        # Some statements have `fifo_group = value` in a subquery, where `value` is an item of the
+        # list. After the rewrite, Turso resolves it there only if it is qualified with the alias.
         sql = sql.replace("fifo_group = value", "fifo_group = texts.value")
     return sql, params
 

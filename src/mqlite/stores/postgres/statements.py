@@ -23,8 +23,7 @@ from mqlite.stores.postgres.locking import key_locks
 ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
 _GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || fifo_group"
-"""An SQL expression for the name of the advisory lock on a message's FIFO group. The column `fifo_group`
-holds the group's name, or NULL if the message is in no group."""
+"""An SQL expression for the name of the advisory lock on a message's FIFO group."""
 _TRY_LOCK_GROUP: Final = (
     f"AND (fifo_group IS NULL OR {key_locks.try_coarse_lock_sql(_GROUP_LOCK_KEY)})"
 )
