@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any, Final, get_args
 
 import click
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 import mqlite
 from mqlite.cli import streams
@@ -27,7 +27,7 @@ from mqlite.cli.times import format_time
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ
 from mqlite.requests.base import run_requests
-from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE, find_schedule
+from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE, GetSchedule
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import MessageFields
@@ -35,6 +35,7 @@ from mqlite.types.schedules import (
     DEFAULT_NEXT_RUNS,
     MAX_LISTED_RUNS,
     MAX_NEXT_RUNS,
+    ClockChange,
     MisfirePolicy,
     OverlapPolicy,
     Schedule,
@@ -48,10 +49,15 @@ _queue_option: Final = option(
 _timezone_option: Final = option(
     "--timezone", default="UTC", metavar="zone", help="such as Europe/Berlin (default: UTC)"
 )
+_CRON_HELP: Final = "minute, hour, day of month, month, day of week"
 _body_argument: Final = positional("body_words", "[body]...", nargs=-1, required=False)
 _setting_options: Final = combine_parameters(
-    option("--cron", required=True, help="minute, hour, day of month, month, day of week"),
-    _timezone_option,
+    option("--timezone", metavar="zone", help="such as Europe/Berlin (default: UTC)"),
+    option(
+        "--clock-change",
+        type=OneOf(*get_args(ClockChange)),
+        help="a time that the clocks skip or repeat: once (default) or literal",
+    ),
     option(
         "--misfire",
         type=OneOf(*get_args(MisfirePolicy)),
@@ -86,6 +92,7 @@ def _settings_from_options(
         "misfire_policy": option_values["misfire"],
         "misfire_grace": option_values["misfire_grace"],
         "overlap_policy": option_values["overlap"],
+        "clock_change": option_values["clock_change"],
     }
     return content | {name: value for name, value in timing.items() if value is not None}
 
@@ -107,12 +114,23 @@ def _job_of_task(name: str, queue: str, content: dict[str, Any]) -> OutJob:
     return task.using(queue=queue or task.queue, **content).job(*args, **kwargs)
 
 
-def _keep_job(stored: Schedule, settings: dict[str, Any]) -> None:
-    """Adds a schedule's job to the settings. Any message fields among them move into the job."""
-    fields = {name: settings.pop(name) for name in settings.keys() & MessageFields.__annotations__}
+def _with_stored_settings(stored: Schedule, given: dict[str, Any]) -> dict[str, Any]:
+    """Adds the schedule's settings that the command omits. A body or subject replaces a job."""
+    kept: dict[str, Any] = {
+        name: getattr(stored, name)
+        for name in ("timezone", "clock_change", "misfire_policy", "overlap_policy")
+    }
+    if stored.misfire_grace_ms and given.get("misfire_policy", "within") == "within":
+        kept["misfire_grace"] = f"{stored.misfire_grace_ms}ms"
+    if "job" in given or (stored.job and given.keys() & {"body", "subject"}):
+        return kept | given
+    fields = {
+        name: given.pop(name) for name in given.keys() & {"body", *MessageFields.__annotations__}
+    }
     fields["properties"] = stored.message.properties | fields.get("properties", {})
-    settings["job"] = stored._build_job(stored.queue, replace(stored.message, **fields))
-    settings["clock_change"] = stored.clock_change
+    message = replace(stored.message, **fields)
+    content = {"job": stored._build_job(stored.queue, message)} if stored.job else asdict(message)
+    return kept | content | given
 
 
 @session_command(
@@ -123,6 +141,7 @@ def _keep_job(stored: Schedule, settings: dict[str, Any]) -> None:
 @_name_argument
 @_body_argument
 @option("--queue", default="", help="the queue or topic; required without --task")
+@option("--cron", required=True, help=_CRON_HELP)
 @_setting_options
 def create(
     session: CommandSession,
@@ -150,13 +169,14 @@ def create(
 
 @session_command(
     "schedules update",
-    help="Replace a schedule's settings; omitted ones return to their defaults. Without a body,"
-    " --subject or --task, a schedule keeps its job.",
+    help="Change a schedule's settings; omitted ones stay. A body or --subject replaces its job"
+    " with a plain message.",
 )
 @_name_argument
 @_body_argument
 @_queue_option
 @option("--version", type=Integer(1), help="only if this is still its version")
+@option("--cron", help=_CRON_HELP)
 @_setting_options
 def update(
     session: CommandSession,
@@ -164,19 +184,20 @@ def update(
     body_words: tuple[str, ...],
     queue: str,
     version: int | None,
-    cron: str,
+    cron: str | None,
     **option_values: Any,
 ) -> None:
     settings = _settings_from_options(body_words, queue, option_values)
     with session.connect() as mq:
-        if not settings.keys() & {"body", "subject", "job"}:
-            stored = run_requests(mq, find_schedule(name, queue))
-            if stored and stored.job:
-                _keep_job(stored, settings)
-                version = (
-                    version or stored.version
-                )  # a concurrent change of the job must not be lost
-        schedule = mq.update_schedule(name, queue=queue, cron=cron, version=version, **settings)
+        job = settings.get("job")
+        stored = run_requests(mq, GetSchedule(queue=job.queue if job else queue, name=name))
+        schedule = mq.update_schedule(
+            name,
+            queue=stored.queue,
+            cron=stored.cron if cron is None else cron,
+            version=version or stored.version,  # A concurrent change must not be lost.
+            **_with_stored_settings(stored, settings),
+        )
     session.out.print_confirmation(
         action="schedules-update",
         schedule=name,

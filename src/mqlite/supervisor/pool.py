@@ -342,10 +342,13 @@ class ChildPool:
         """Removes and returns the waiting batches that fit the concurrency limits. Also adds them
         to `load_by_lane`, the number of batches that count towards each queue's limit."""
         popped: list[Batch] = []
-        max_count = min(max_count, self._max_running - load_by_lane.total())
+        free = self._max_running - sum(n for lane, n in load_by_lane.items() if lane.shares_slots)
         for batch in waiting:
-            if len(popped) < max_count and load_by_lane[batch.lane] < batch.lane.concurrency:
-                load_by_lane[batch.lane] += 1
+            lane = batch.lane
+            fits = load_by_lane[lane] < lane.concurrency and (free > 0 or not lane.shares_slots)
+            if fits and len(popped) < max_count:
+                load_by_lane[lane] += 1
+                free -= lane.shares_slots
                 popped.append(batch)
         for batch in popped:
             waiting.remove(batch)

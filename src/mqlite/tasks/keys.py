@@ -117,8 +117,8 @@ class TaskKeys:
                 + hint_for_several_limits(limit)
             )
 
-    def warn_if_key_looks_like_template(self, options: Mapping[str, Any]) -> None:
-        """Warns about a mistake such as `task.using(unique="user-{user_id}")`.
+    def check_keys_are_no_templates(self, options: Mapping[str, Any]) -> None:
+        """Refuses, or warns about, a mistake such as `task.using(unique="user-{user_id}")`.
 
         `using` overrides a task's options, and takes its keys literally. Only the keys in a task's
         declaration are templates.
@@ -128,10 +128,16 @@ class TaskKeys:
         keys["share"] = getattr(limit, "share", None)
         for option, key in keys.items():
             if isinstance(key, str) and (name := self._guess_intended_parameter(key)):
-                warn_at_user_code(
+                problem = (
                     f"the {option} key given to using() names the parameter {name!r} of"
                     f" {self._task_name}, but it is not a template; pass the value itself"
                 )
+                # A key that merely equals a parameter's name may be a user's data.
+                if option == "unique" and any(
+                    each in self._signature.parameters for each in _FIELD.findall(key)
+                ):
+                    raise InvalidArgument(problem)
+                warn_at_user_code(problem)
 
     def _guess_intended_parameter(self, key: str) -> str:
         """Guesses whether the user meant a constant key to vary with one of the task's parameters.
@@ -302,10 +308,13 @@ class TaskKeys:
             ) from None
         self._template_fields[option] = fields
         if not fields and (name := self._guess_intended_parameter(template)):
-            warn_at_user_code(
+            problem = (
                 f"{option} {template!r} of {self._task_name} is one constant key for all calls;"
                 f" for a key per {name}, write '{{{name}}}'"
             )
+            if option == "unique":  # Calls would be lost, whereas a wrong limit only delays them.
+                raise InvalidArgument(f"{problem}, or else a key that names no parameter")
+            warn_at_user_code(problem)
         for field in fields:
             if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 parameter_names = ", ".join(self._signature.parameters) or "none"

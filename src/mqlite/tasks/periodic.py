@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from mqlite.receiver.reconciler import DeclaredSchedules, Schedules, reconcile
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC_TASK_PROPERTY
+from mqlite.receiver.task_declarations import log_deleted_schedule
+from mqlite.requests import task_facts
 from mqlite.requests.base import RequestGenerator
 from mqlite.types.schedules import Schedule
 
@@ -23,14 +25,18 @@ _PERIODIC_PROPERTIES: Final = {PERIODIC_TASK_PROPERTY: "1"}
 
 def sync_schedules(
     declared: Schedules, queues: Collection[str], is_known_task: Callable[[str], bool]
-) -> RequestGenerator[None]:
+) -> RequestGenerator[list[tuple[str, str]]]:
     """Yields the requests that create or update the declared schedules.
 
-    A stored schedule is deleted if its task has moved to another queue or is no longer periodic.
-    `declared` is keyed by (queue, task name), and `queues` are the app's queues. `is_known_task`
-    returns whether the app has a task of that name, periodic or not.
+    A stored schedule is deleted if its task has moved to another queue or name. `declared` is keyed
+    by (queue, task name), and `queues` are the app's queues. `is_known_task` returns whether the app
+    has a task of that name, periodic or not.
+
+    Returns the queue and name of each schedule whose task is not periodic; see `task_declarations`.
     """
-    return reconcile(_PeriodicTaskSchedules(declared, queues, is_known_task))
+    schedules = _PeriodicTaskSchedules(declared, queues, is_known_task)
+    yield from reconcile(schedules)
+    return schedules.not_periodic
 
 
 class _PeriodicTaskSchedules(DeclaredSchedules):
@@ -44,6 +50,10 @@ class _PeriodicTaskSchedules(DeclaredSchedules):
             for key, config in declared.items()
         }
         self._periodic_task_names = {name for _, name in declared}
+        self._aliases = {
+            alias for _, name in declared for alias in task_facts.DECLARED[name]().other_names
+        }
+        self.not_periodic: list[tuple[str, str]] = []
         self._queues = queues
         self._is_known_task = is_known_task
 
@@ -58,11 +68,12 @@ class _PeriodicTaskSchedules(DeclaredSchedules):
         was_created_for_task = undeclared.message.properties == _PERIODIC_PROPERTIES
         if not (was_created_for_task and belongs_to_app):
             return False
-        if self._is_known_task(name):
-            log.warning(
-                "task %s is no longer periodic on %s; its schedule was deleted", name, queue
-            )
+        if name in self._periodic_task_names | self._aliases:  # Two schedules would run it twice.
+            log_deleted_schedule(queue, name)
             return True
+        if self._is_known_task(name):
+            self.not_periodic.append((queue, name))
+            return False
         # Keep the schedule of an unknown task, because a newer worker may have declared it.
         log.warning(
             "schedule %s of queue %s still runs, but this worker has no such task; if it was"

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from msgspec.structs import replace
+
+from mqlite.errors import InvalidArgument
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.routes import Router
+from mqlite.receiver.task_declarations import TaskDeclarations
 from mqlite.requests.base import RequestGenerator
 
 
@@ -14,7 +18,7 @@ class TaskWorkers(Workers):
     """`Workers` that create the tasks' queues and schedules at startup."""
 
     def __init__(
-        self, startup_requests: Callable[[Any], RequestGenerator[None]], **options: Any
+        self, startup_requests: Callable[[Any], RequestGenerator[TaskDeclarations]], **options: Any
     ) -> None:
         """`startup_requests` is called with the worker's handle to its database or broker. It
         yields the requests that create the queues and schedules."""
@@ -23,7 +27,20 @@ class TaskWorkers(Workers):
         self.queues_by_plain_task: dict[str, str] = {}
 
     def _name_plain_handlers(self) -> Iterator[str]:
-        return (task for task, queue in self.queues_by_plain_task.items() if queue in self._workers)
+        yield from (name for name, of in self.queues_by_plain_task.items() if of in self._workers)
+        yield from super()._name_plain_handlers()
+
+    def add_subscribers(self, subscribers: Workers) -> None:
+        """Gives each of these handlers slots of its own, so that a long task does not delay it."""
+        for each in subscribers:
+            if each.queue in self._workers:
+                raise InvalidArgument(
+                    f"{each.queue!r} names both a subscriber and a queue of tasks"
+                )
+            # `limit` changes the options of a worker, so each run needs a copy.
+            self.worker(each.queue, **each.options)(each.func)
+        self._subscriptions |= subscribers._subscriptions
+        self.pool = replace(self.pool, queues_with_own_slots=[*self._subscriptions])
 
     def route(self, queue: str, router: Router, *, uses_loop: bool, **options: Any) -> None:
         """Declares a queue whose `router` picks the task for each message. `uses_loop` says whether
@@ -35,6 +52,8 @@ class TaskWorkers(Workers):
 
     def _establish(self, mq: Any, *, waits: bool) -> RequestGenerator[None]:
         """Yields the database requests that a worker makes before it takes its first job."""
-        if self._schedules or self._subscriptions:  # Tasks declare neither of these.
+        if self._schedules:  # Tasks declare none, and the check would cost a request.
             yield from super()._establish(mq, waits=waits)
-        yield from self._startup_requests(mq)
+        else:
+            yield from self._establish_subscriptions(waits=waits)
+        self._task_declarations = yield from self._startup_requests(mq)

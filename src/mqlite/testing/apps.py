@@ -317,7 +317,7 @@ class InlineConnection(AppConnection):
         if self._raise_errors:
             # Set `on_error` for every queue. (Given no queue names, `limit` only sets options.)
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
-        handlers = workers.prepare() if self._app.queues else []
+        handlers = workers.prepare() if [*workers] else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]
 
     @contextmanager

@@ -15,6 +15,7 @@ PAGE_BYTES: Final = 2 * 1024 * 1024
 
 # The keys of mqlite's own values. A broker protects them from keys without `manage`.
 TASK_FACTS_PREFIX: Final = "mqlite.task:"
+FAILURE_HANDLER_PREFIX: Final = "mqlite.on-failure:"
 RESULT_WAIT_PREFIX: Final = "mqlite.waits-for-result."
 DROPPED_MESSAGES_KEY: Final = "mqlite/dropped"
 

@@ -53,6 +53,7 @@ def _to_schedule_config(payload: inputs.ScheduleInput) -> ScheduleConfig:
         ),
         misfire_policy=payload.misfire_policy or "fire_once",
         overlap_policy=payload.overlap_policy or "skip",
+        clock_change="literal",
     )
 
 

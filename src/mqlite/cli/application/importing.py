@@ -124,7 +124,9 @@ def _find_only_application(module: ModuleType) -> Any:
             f"{module.__name__} has no mqlite.App or mqlite.Workers; name the module that has one"
         )
     choices = " or ".join(f"{module.__name__}:{name}" for name in candidates)
-    raise CommandError(f"{module.__name__} has several applications; give {choices}")
+    has_both = {mqlite.App, Workers} <= {type(value) for value in candidates.values()}
+    hint = ". To run subscribers with the tasks, use @app.subscriber" if has_both else ""
+    raise CommandError(f"{module.__name__} has several applications; give {choices}{hint}")
 
 
 def describe_error(error: BaseException) -> str:

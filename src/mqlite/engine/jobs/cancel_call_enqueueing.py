@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from typing import Final
 
@@ -12,27 +13,41 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_tracking
 from mqlite.engine.jobs.debouncing import debounce_delay_ms
 from mqlite.engine.jobs.job_insertion import check_queue_accepts
-from mqlite.engine.state import follow_up_runner
+from mqlite.engine.jobs.job_validation import check_jobs
+from mqlite.engine.state import follow_up_runner, follow_ups
 from mqlite.engine.state.jobs import cancel_calls, job_notes
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
     OperationSteps,
+    Row,
     Statement,
     TransactionPlan,
     operation,
 )
-from mqlite.errors import GroupRequired, InvalidArgument, NotFound, Unavailable
+from mqlite.errors import GroupRequired, InvalidArgument, MessageTooLarge, NotFound, Unavailable
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import CLEANUP_PROPERTY, MAX_JOBS_PER_PAGE, OutJob
 
 LOCK_ALL: Final = Sql.for_update(
-    "SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key"
+    "SELECT call_key, status, failed_job_id FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key"
 )
 SELECT_JOB: Final = Sql.no_lock("SELECT job FROM mqlite_cancel_calls WHERE call_key = ?")
+SELECT_ANY: Final = Sql.no_lock(
+    "SELECT call_key FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key LIMIT 1"
+)
+LOCK_FAILURE_CALLS: Final = Sql.skip_locked(
+    f"SELECT call_key, job FROM mqlite_cancel_calls WHERE {in_list('call_key')}"
+)
+RETRY_FAILURE_CALLS: Final = Sql.write(
+    "UPDATE mqlite_cancel_calls SET status = 'ready' WHERE status = 'refused' AND failed_job_id <> ''"
+)
+_CALLS_PER_PASS: Final = 200
+"""A mass expiry can make many calls ready, and the same pass admits the jobs of limits."""
+_REFUSALS: Final = (NotFound, GroupRequired, InvalidArgument, MessageTooLarge, msgspec.DecodeError)
 
 
 def review_all() -> TransactionPlan[None]:
@@ -41,6 +56,7 @@ def review_all() -> TransactionPlan[None]:
     after_key = ""
     # A full disk must not keep the rest of the pass from freeing space.
     with suppress(Unavailable):
+        yield retry_failure_calls()
         while after_key := (yield from cancel_calls.review_cancel_calls(after_key).run()):
             pass
     yield from enqueue_ready()
@@ -58,29 +74,69 @@ def catch_up() -> TransactionPlan[None]:
 @operation()
 def enqueue_next_ready_call() -> OperationSteps[bool]:
     """Waits for the reviews of other transactions. Returns whether a call was ready."""
-    for key, status in (yield Statement(LOCK_ALL)):
-        if status == "ready":
-            yield from enqueue_cancel_call(key).create_steps()
-            return True
-    return False
+    ready = [row for row in (yield Statement(LOCK_ALL)) if row[1] == "ready"]
+    if failure_keys := [key for key, _, failed_job_id in ready if failed_job_id]:
+        yield from enqueue_failure_calls(failure_keys[:_CALLS_PER_PASS]).create_steps()
+    elif ready:
+        yield from enqueue_cancel_call(ready[0][0]).create_steps()
+    return bool(ready)
 
 
 @operation(read_only=True)
 def has_cancel_calls() -> OperationSteps[bool]:
-    return bool((yield Statement(cancel_calls.SELECT_NEXT_KEYS, ("", 1))))
+    return bool((yield Statement(SELECT_ANY)))
 
 
 def enqueue_ready() -> TransactionPlan[None]:
-    """Each call has its own transaction. One that meets a locked FIFO group or a full disk stays
-    ready for the next pass."""
-    for key in (yield from find_ready_calls().run()):
+    """Enqueues a chunk of the ready calls. Each call of a chain has its own transaction. One that
+    meets a locked FIFO group or a full disk stays ready for the next pass."""
+    ready = yield from find_ready_calls().run()
+    operations = [enqueue_cancel_call(key) for key, is_of_failure in ready if not is_of_failure]
+    if failure_keys := [key for key, is_of_failure in ready if is_of_failure]:
+        operations.append(enqueue_failure_calls(failure_keys))
+    if len(ready) == _CALLS_PER_PASS:
+        operations.append(continue_soon())
+    for each in operations:
         with suppress(Unavailable):
-            yield replace(enqueue_cancel_call(key), fail_fast_if_locked=True)
+            yield replace(each, fail_fast_if_locked=True)
 
 
 @operation(read_only=True)
-def find_ready_calls() -> OperationSteps[list[str]]:
-    return sorted(key for (key,) in (yield Statement(cancel_calls.SELECT_READY)))
+def find_ready_calls() -> OperationSteps[list[Row]]:
+    return sorted((yield Statement(cancel_calls.SELECT_READY, (_CALLS_PER_PASS,))))
+
+
+@operation()
+def continue_soon() -> OperationSteps[None]:
+    yield from follow_ups.record_retry(follow_ups.REVIEW_CANCEL_CALLS, [""])
+
+
+@operation()
+def retry_failure_calls() -> OperationSteps[None]:
+    yield Statement(RETRY_FAILURE_CALLS)
+
+
+@operation()
+def enqueue_failure_calls(keys: list[str]) -> OperationSteps[None]:
+    jobs = {}
+    for key, stored in sorted((yield Statement(LOCK_FAILURE_CALLS, (json.dumps(keys),)))):
+        try:
+            job = yield from _decode_if_accepted(stored)
+            check_jobs([job], MAX_INT64)  # Nothing has checked the handler that a worker stored.
+            if job.after or job.on_cancel:
+                raise InvalidArgument("a failure handler cannot be part of a chain")
+            jobs[key] = job
+        except _REFUSALS:
+            yield ExecuteMany(cancel_calls.SET_STATUS, [("refused", key)])
+    if jobs:
+        yield from cancel_calls.delete(jobs)
+        yield from job_enqueueing.enqueue([*jobs.values()], MAX_INT64).create_steps()
+
+
+def _decode_if_accepted(stored: bytes) -> OperationSteps[OutJob]:
+    job = decode_known_fields(msgspec.json.Decoder(OutJob), stored)
+    check_queue_accepts((yield from require_queue(job.queue)), job)
+    return job
 
 
 @operation()
@@ -90,9 +146,8 @@ def enqueue_cancel_call(key: str) -> OperationSteps[None]:
         return
     [(stored,)] = yield Statement(SELECT_JOB, (key,))
     try:
-        job = decode_known_fields(msgspec.json.Decoder(OutJob), stored)
-        check_queue_accepts((yield from require_queue(job.queue)), job)
-    except (NotFound, GroupRequired, InvalidArgument, msgspec.DecodeError) as error:
+        job = yield from _decode_if_accepted(stored)
+    except _REFUSALS as error:
         yield from _record_refusal(key, f"its on_cancel job was delayed: {error}")
         return
     # Every canceled chain gets its own run. A job with the same key may have started too early, or

@@ -11,19 +11,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from mqlite.engine import content
+from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
-from mqlite.engine.jobs.unique_keys import KeyHolder
+from mqlite.engine.jobs.unique_keys import KeyHolder, key_without_job_id
 from mqlite.engine.state import job_transitions, message_transitions
 from mqlite.engine.state.jobs import job_properties, kept_workflows
 from mqlite.engine.state.limits import job_limits, limit_options
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
-from mqlite.types.jobs import OutJob
+from mqlite.types.jobs import Limit, OutJob
 
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -32,6 +34,12 @@ REPLACE_CONTENT: Final = Sql.write("""
 """)
 SET_DEBOUNCE_KEY: Final = Sql.write("UPDATE mqlite_jobs SET debounce_key = ? WHERE seq = ?")
 """Marks a job as debounced, by storing the unique key under which it was debounced."""
+SET_KEY_LIMIT: Final = Sql.write("""
+    UPDATE mqlite_jobs SET limit_key = ?, concurrency = 1
+     WHERE seq = ? AND limit_key = ''
+       AND (SELECT m.fifo_group FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NULL
+""")
+"""Does what `with_key_limit` does, for a job that was enqueued without a debounce."""
 
 
 class _PostponedJob(NamedTuple):
@@ -51,6 +59,19 @@ def debounce_delay_ms(job: OutJob, waited_ms: int = 0) -> int:
     if not job.max_debounce_ms:
         return job.debounce_ms
     return max(min(job.debounce_ms, job.max_debounce_ms - waited_ms), 0)
+
+
+def with_key_limit(job: OutJob, queue: Queue) -> OutJob:
+    """Gives a debounced job a limit of 1 for its key, because a slow run could otherwise overwrite
+    the work of its successor. A job can have only one limit, and none in a FIFO group."""
+    if not job.debounce_ms or job.limit or queue.fifo_group_of(job.message.group_id) is not None:
+        return job
+    return replace(job, limit=Limit(_limit_key_of(job), concurrency=1))
+
+
+def _limit_key_of(job: OutJob) -> str:
+    text = f"{job.queue}\n{key_without_job_id(job.unique)}"
+    return f"mqlite.debounce:{blake2b(text.encode(), digest_size=12).hexdigest()}"
 
 
 def merge_into_new_job(original: OutJob, duplicate: OutJob) -> OutJob:
@@ -120,6 +141,9 @@ def merge_into_stored_jobs(
     )
     postponed = yield from postpone(due_at_by_seq)
     duplicate_by_seq = {original.seq: duplicate for original, duplicate in duplicates.items()}
+    if unlimited := [job.seq for job in postponed if not job.limit_key]:
+        rows = [(_limit_key_of(duplicate_by_seq[seq]), seq) for seq in unlimited]
+        yield ExecuteMany(SET_KEY_LIMIT, rows)
     yield from job_properties.delete(job.seq for job in postponed if job.property_count)
     merged = {
         job.seq: replace(

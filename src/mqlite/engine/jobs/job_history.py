@@ -24,16 +24,18 @@ from mqlite.engine.steps import (
     bind,
     operation,
 )
-from mqlite.types.job_steps import MAX_STEPS, HistoryPage, StoredError
+from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobInterval, StoredError
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
 _BEFORE_ALL_IDS: Final = -(2**62)
 _MAX_WARNINGS: Final = 20
 _MAX_WARNING_CHARS: Final = 1000
 
-SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
-    SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1)
-      FROM mqlite_messages AS m WHERE seq = ? AND lock_token = ?
+SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock(f"""
+    SELECT m.job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1),
+           j.previous_scheduled_for, coalesce(j.scheduled_for, j.enqueued_at, m.enqueued_at), j.schedule_timezone
+      FROM mqlite_messages AS m {lookups.join("mqlite_jobs AS j", "j.seq = m.seq", left=True)}
+     WHERE m.seq = ? AND m.lock_token = ?
 """)
 SELECT_CHILD_SIZES: Final = Sql.no_lock(f"""
     SELECT a.seq, coalesce(length(a.result), 0), d.place
@@ -53,22 +55,25 @@ def read(seq: int, token: str, after_id: int, from_gather: int) -> OperationStep
     rows = yield FinalStatement(Statement(SELECT_JOB_AND_ANY_RECORD, (seq, token)))
     if not rows:
         raise settle.lock_lost_error(seq)
-    [(job_id, any_record_id)] = rows
+    [(job_id, any_record_id, *interval)] = rows
     if any_record_id is None:
-        return HistoryPage()
+        return HistoryPage(interval=JobInterval(*interval))
     if from_gather:
         return HistoryPage(children=(yield from _read_children(job_id, from_gather)))
     listing = checkpoint_listing.list_steps(job_id, "", after_id or _BEFORE_ALL_IDS, 0)
     records = yield from listing.create_steps()
-    page = HistoryPage(next_after=records.next_after)
+    page = HistoryPage(next_after=records.next_after, interval=JobInterval(*interval))
     for record in records.steps:
         kind: str = record.kind
         if record.number > 0:
             page.steps.append(record)
         elif kind == hidden_records.STEP_ERROR:
             page.errors.append(StoredError(int(record.name), -record.number, record.value))
+        elif kind == hidden_records.CALL_DIGESTS and isinstance(record.value, list):
+            page.calls[record.name] = record.value  # Version 0.11 stored no fields.
         elif kind == hidden_records.CALL_DIGESTS:
-            page.calls[record.name] = record.value
+            page.calls[record.name] = record.value["calls"]
+            page.fields[record.name] = record.value["fields"]
     return page
 
 

@@ -130,7 +130,8 @@ def gather(
 ) -> Operation[None]:
     """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
-    digests = json.dumps(call_digests.digest_calls(children)).encode()
+    calls, fields = call_digests.digest_calls(children), call_digests.digest_fields(children)
+    digests = json.dumps({"calls": calls, "fields": fields}).encode()
     request = _WaitRequest(
         "gather",
         name,

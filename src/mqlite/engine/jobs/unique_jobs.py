@@ -50,9 +50,10 @@ class _Difference(NamedTuple):
 
 class DeduplicatedJobs(NamedTuple):
     new_jobs: list[OutJob]
-    """The jobs to insert. Two of their fields may differ from what the application sent.
+    """The jobs to insert. Some of their fields may differ from what the application sent.
 
     - `unique` holds the key in the form in which it must be stored.
+    - `limit` keeps a debounced job from overlapping another of its key.
     - `after` lists the jobs to wait for. If it named a duplicate, it now names the original.
     """
     original_id_by_duplicate_id: dict[str, str]
@@ -131,9 +132,10 @@ def deduplicate_jobs(
         key for key, job_id in new_id_by_key.items() if new_jobs_by_id[job_id].debounce_ms
     ]
     supersedable_ids = yield from holders.find_supersedable_ids(new_debounced_keys)
-    return DeduplicatedJobs(
-        [*new_jobs_by_id.values()], original_id_by_duplicate_id, supersedable_ids, warnings
-    )
+    new_jobs = [
+        debouncing.with_key_limit(job, queues[job.queue]) for job in new_jobs_by_id.values()
+    ]
+    return DeduplicatedJobs(new_jobs, original_id_by_duplicate_id, supersedable_ids, warnings)
 
 
 def _compare_properties(

@@ -101,3 +101,13 @@ DROP INDEX mqlite_jobs_unindexed;
 UPDATE mqlite_queues SET max_counts = 'failures' WHERE max_counts = 'deliveries';
 
 ALTER TABLE mqlite_queues ADD COLUMN declarations TEXT;
+
+-- The time up to which a schedule's regular jobs have got their intervals, or 0 before its first time.
+ALTER TABLE mqlite_schedules ADD COLUMN covered_until INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE mqlite_jobs ADD COLUMN scheduled_for INTEGER;
+ALTER TABLE mqlite_jobs ADD COLUMN previous_scheduled_for INTEGER;
+ALTER TABLE mqlite_jobs ADD COLUMN schedule_timezone TEXT;
+
+-- The job whose failure a call reports, or '' for the `on_cancel` call of a chain.
+ALTER TABLE mqlite_cancel_calls ADD COLUMN failed_job_id TEXT NOT NULL DEFAULT '';
+CREATE INDEX mqlite_cancel_calls_failed_job ON mqlite_cancel_calls (failed_job_id) WHERE failed_job_id <> '';

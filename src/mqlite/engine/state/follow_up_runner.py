@@ -104,7 +104,7 @@ def run_due(
         name for kind, _, name in deleted_rows if kind == follow_ups.REVIEW_CANCEL_CALLS
     }:
         yield from cancel_calls.review_for_jobs(canceled_ids)
-        if wake_for_cancel_calls and (yield Statement(cancel_calls.SELECT_READY)):
+        if wake_for_cancel_calls and (yield Statement(cancel_calls.SELECT_READY, (1,))):
             # Other transactions enqueue the ready calls, and may fail or never begin. Any follow-up
             # makes maintenance return to them, so this one names no job.
             delay_ms = follow_ups.LOCKED_ROW_RETRY_MS if wait_for_lock else _READY_CALL_RETRY_MS

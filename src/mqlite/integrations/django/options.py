@@ -21,6 +21,8 @@ from mqlite.types.jobs import UPDATED_PROPERTY
 T = TypeVar("T")
 
 _OPTIONS_ATTRIBUTE: Final = "_mqlite_options"
+task_paths: Final[dict[str, None]] = {}
+"""The dotted paths of all tasks that have been imported, as an ordered set."""
 periodic_task_paths: Final[dict[str, None]] = {}
 """The dotted paths of the periodic tasks that have been imported. The dict is an ordered set."""
 path_by_alias: Final[dict[str, str]] = {}
@@ -44,6 +46,7 @@ def task_options(**options: Unpack[_DjangoTaskOptions]) -> Callable[[T], T]:
     aliases = [given] if isinstance(given, str) else checks.validate_collection(given, "aliases")
     for alias in aliases:
         check_name(checks.validate_text(alias, "aliases"), "aliases")
+    options["aliases"] = aliases  # The given ones may be an iterator.
 
     def decorate(decorated: T) -> T:
         # Above `@task`, this gets Django's task object, which keeps the function in `func`.

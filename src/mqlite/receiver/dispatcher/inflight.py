@@ -132,8 +132,9 @@ class InFlight:
         received messages, so that the queues take turns.
         """
         ready_lanes = [group.lanes[queue] for queue in self._ready_queues]
+        is_saving = False
         for lane in sorted(ready_lanes, key=_BY_RANK):
-            if lane.is_suspended or lane.is_deleted:
+            if lane.is_suspended or lane.is_deleted or (is_saving and lane.shares_slots):
                 continue
             now = self._clock.elapsed()
             discount_wait(lane, now - self._starved_since.pop(lane, now))
@@ -153,15 +154,15 @@ class InFlight:
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
             lane_has_room = lane.slots_in_use < lane.concurrency
             process_is_full = group.slots_in_use >= group.max_running
-            if lane_has_room and process_is_full:
+            if lane_has_room and process_is_full and lane.shares_slots:
                 # Save the next free handler for this lane. The remaining lanes could otherwise keep
                 # the process full by prefetching, and this lane would never get a turn.
-                break
+                is_saving = True
         return None
 
     def _add_slots_in_use(self, lane: QueueLane, slots: int) -> None:
         lane.slots_in_use += slots
-        lane.group.slots_in_use += slots
+        lane.group.slots_in_use += slots * lane.shares_slots
 
     def assign_slots(self, reservation: SlotReservation, batches: Sequence[Batch]) -> None:
         """Assigns the reserved slots to the received batches, and frees the slots left over."""
@@ -257,7 +258,7 @@ class InFlight:
                     self._unsettled[claim] = None
                 lane.unsettled_count += len(batch.claims)
                 lane.slots_in_use -= 1
-                group.slots_in_use -= 1
+                group.slots_in_use -= lane.shares_slots
                 if lane.batch_to_start_first is batch:
                     lane.batch_to_start_first = None
 
@@ -326,7 +327,8 @@ class InFlight:
     def is_empty(self) -> bool:
         """Whether no message is held, and no slot is reserved."""
         with self._lock:
-            return not (self._unsettled or any(group.slots_in_use for group in self.groups))
+            lanes = (lane for group in self.groups for lane in group.lanes.values())
+            return not (self._unsettled or any(lane.slots_in_use for lane in lanes))
 
     def _notify_change(self) -> None:
         """Wakes the code that waits for a change. After `stop`, that is the shutdown. Before

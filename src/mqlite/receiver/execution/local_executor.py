@@ -98,6 +98,8 @@ class LocalExecutor:
             for handler in queue_handlers
         }
         self._admitted_batches: set[Batch] = set()
+        self._shared_count = 0
+        """How many of them count toward `max_running`."""
         self._blocked_queues: dict[_QueueAdmission, None] = {}
         """The queues whose next batch is held up only by `max_running`. The dict is an ordered set,
         so the queue that was blocked first gets the next free capacity."""
@@ -109,7 +111,9 @@ class LocalExecutor:
     def borrow_thread_if_serial(self) -> BorrowedThreadPool | None:
         """If only one batch can run at a time, sends all batches to a pool that the caller must
         run, and returns that pool. Call this before `start`."""
-        if min(self._max_running, sum(lane.concurrency for lane in self._queues)) != 1:
+        shared = sum(lane.concurrency for lane in self._queues if lane.shares_slots)
+        own = sum(lane.concurrency for lane in self._queues if not lane.shares_slots)
+        if min(self._max_running, shared) + own != 1:
             return None
         thread_pool = BorrowedThreadPool(self)
         for queue in self._queues.values():
@@ -133,13 +137,15 @@ class LocalExecutor:
 
     def _admit_waiting(self, queue: _QueueAdmission) -> None:
         """Admits as many of the queue's batches as the limits allow. The caller holds the lock."""
-        while queue.waiting and queue.admitted_count < queue.queue_handler.lane.concurrency:
-            if len(self._admitted_batches) >= self._max_running:
+        lane = queue.queue_handler.lane
+        while queue.waiting and queue.admitted_count < lane.concurrency:
+            if lane.shares_slots and self._shared_count >= self._max_running:
                 self._blocked_queues[queue] = None
                 return
             batch = queue.waiting.popleft()
             queue.admitted_count += 1
             self._admitted_batches.add(batch)
+            self._shared_count += lane.shares_slots
             # The message's class shows whether its handler is async.
             if self._task_runner is not None and isinstance(batch.claims[0].message, AsyncDelivery):
                 self._task_runner.put(batch)
@@ -154,10 +160,11 @@ class LocalExecutor:
             self._update_suspensions()
             return
         self._admitted_batches.remove(batch)
+        self._shared_count -= batch.lane.shares_slots
         queue = self._queues[batch.lane]
         queue.admitted_count -= 1
         # Queues that were already waiting for capacity go before this batch's own queue.
-        while self._blocked_queues and len(self._admitted_batches) < self._max_running:
+        while self._blocked_queues and self._shared_count < self._max_running:
             longest_blocked = next(iter(self._blocked_queues))
             del self._blocked_queues[longest_blocked]
             self._admit_waiting(longest_blocked)

@@ -7,18 +7,15 @@ import threading
 import time
 from collections.abc import Coroutine, Generator
 from contextlib import contextmanager
-from heapq import heappop, heappush
 from typing import Any, Final
 
 from mqlite.receiver.outcomes import Parked
 from mqlite.receiver.state import Claim
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.steps.step_warnings import WarningCallback
+from mqlite.tasks.steps.turns import TurnQueue
 
 POLL_INTERVAL_S: Final = 0.005
-_ITERATIONS_PER_TURN: Final = 8
-"""How often the event loop runs between two replayed results, so that the first one can pass through
-nested tasks and `asyncio.wait`."""
 
 
 def current_caller() -> Any:
@@ -37,10 +34,7 @@ class RunConcurrency:
         self._loop_by_step: dict[object, Any] = {}
         """The event loop of each step in progress, or None for a step in a plain thread."""
         self._wait_by_caller: dict[Any, str] = {}
-        self._turns: set[int] = set()
-        self._results_by_loop: dict[Any, list[tuple[int, int, Any]]] = {}
-        """Heaps of the stored results that wait for their turn: number, tie-breaker and future."""
-        self._last_replayed_by: Any = None
+        self._turns_by_loop: dict[Any, TurnQueue] = {}
 
     @contextmanager
     def step_in_progress(self) -> Generator[None]:
@@ -74,50 +68,12 @@ class RunConcurrency:
             for loop in [*self._loop_by_step.values()]
         )
 
-    async def wait_for_result_turn(self, number: int) -> None:
-        """Makes concurrent steps return their results in the order in which they were stored."""
-        loop, task = running_loop(), current_caller()
-        if loop not in self._results_by_loop:
-            if task is self._last_replayed_by:
-                return
-            self._results_by_loop[loop] = []
-            loop.call_soon(self._give_turns, loop, _ITERATIONS_PER_TURN)
-        turn = loop.create_future()
-        heappush(self._results_by_loop[loop], (number, id(turn), turn))
-        try:
-            await turn
-        except asyncio.CancelledError:
-            # The step has completed, so a timeout around it must not expire now.
-            loop.call_soon(_cancel_again, task)
-        self._last_replayed_by = task
-
-    def _give_turns(self, loop: Any, iterations_left: int) -> None:
-        results = self._results_by_loop[loop]
-        if not iterations_left:
-            _number, _tie_breaker, turn = heappop(results)
-            if not turn.done():
-                turn.set_result(None)
-        if results:
-            loop.call_soon(self._give_turns, loop, (iterations_left - 1) % _ITERATIONS_PER_TURN)
-        else:
-            del self._results_by_loop[loop]
-
-    async def wait_for_error_turn(self, number: int) -> None:
-        """Makes concurrent steps raise their errors in the order of their numbers. The results
-        come first, because an error may cancel the other steps."""
-        self._turns.add(number)
-        try:
-            idle_iterations = 0
-            while idle_iterations < _ITERATIONS_PER_TURN:
-                await asyncio.sleep(0)
-                idle_iterations += 1
-                while results := self._results_by_loop.get(running_loop()):
-                    await asyncio.wait([results[-1][-1]])
-                    idle_iterations = 0
-            while min(self._turns) < number:
-                await asyncio.sleep(0)
-        finally:
-            self._turns.discard(number)
+    def turns(self) -> TurnQueue:
+        """Returns the queue of the caller's event loop."""
+        loop = running_loop()
+        if loop not in self._turns_by_loop:
+            self._turns_by_loop[loop] = TurnQueue(loop, self._loop_by_step)
+        return self._turns_by_loop[loop]
 
     @contextmanager
     def wait_in_progress(self, name: str) -> Generator[None]:
@@ -138,12 +94,6 @@ class RunConcurrency:
         finally:
             if not is_parked:
                 self._wait_by_caller.pop(caller, None)
-
-
-def _cancel_again(task: Any) -> None:
-    """Delivers a postponed cancellation, unless a timeout has withdrawn it."""
-    if task.cancelling() and task.cancel():
-        task.uncancel()
 
 
 def _has_asyncio_timeout(task: Any) -> bool:

@@ -12,7 +12,7 @@ whose error the task has handled must not be marked. This module distinguishes t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
 from mqlite.receiver.outcomes import Reject
@@ -23,17 +23,21 @@ class RecordErrorTracker:
     """Remembers the errors that stored records have raised during one run of a task."""
 
     def __init__(self, is_step_error: Callable[[BaseException], object]) -> None:
-        self._raised: dict[int, tuple[BaseException, JobStep]] = {}
-        """The latest error of each record, by its number. Only that one can fail the job."""
+        self._raised: dict[int, tuple[Sequence[BaseException], JobStep]] = {}
+        """The latest errors of each record, by its number. Only those can fail the job."""
         self._error_just_raised: BaseException | None = None
         """The latest error from a record, or None if the task has since begun a step or a wait."""
         self._is_step_error = is_step_error
 
     def raise_and_remember(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
-        self._raised[record.number] = error, record
+        self.remember([error], record)
         self._error_just_raised = error
         raise error
+
+    def remember(self, errors: Sequence[BaseException], record: JobStep) -> None:
+        """Remembers errors that the task gets as values, and may raise itself."""
+        self._raised[record.number] = errors, record
 
     def note_task_moved_on(self) -> None:
         """Notes that the task is beginning a step or wait, and so has handled any earlier error."""
@@ -42,8 +46,8 @@ class RecordErrorTracker:
     def classify_records(self, attempt_error: BaseException) -> Iterator[tuple[JobStep, bool]]:
         """Yields each record that has raised an error, and whether it caused `attempt_error`."""
         causes = self.find_causes(attempt_error)
-        for error, record in [*self._raised.values()]:
-            yield record, any(_is_same_error(cause, error) for cause in causes)
+        for errors, record in [*self._raised.values()]:
+            yield record, any(_is_same_error(cause, each) for cause in causes for each in errors)
 
     def find_causes(self, attempt_error: BaseException) -> list[BaseException]:
         """Returns the error, and all errors that are chained to it or grouped in it."""
@@ -60,7 +64,8 @@ class RecordErrorTracker:
         return linked_exceptions(*errors, ends_chain=self._is_step_error)
 
     def has_raised(self, exception: BaseException) -> bool:
-        return any(_is_same_error(exception, error) for error, _ in [*self._raised.values()])
+        raised = (each for errors, _ in [*self._raised.values()] for each in errors)
+        return any(_is_same_error(exception, each) for each in raised)
 
 
 def _is_same_error(first: BaseException, second: BaseException) -> bool:

@@ -15,6 +15,7 @@ if not TYPE_CHECKING:
         "cancel_calls",
         "canceled_dependents",
         "canceled_runs",
+        "failure_calls",
         "job_dependents",
         "job_ending",
         "job_notes",

@@ -7,6 +7,8 @@ Maintenance also reviews all calls, to erase those of completed chains.
 - "stopping": a step was canceled on request, but a canceled step or descendant may still run.
 - "ready": `cancel_call_enqueueing` will enqueue the job.
 - "refused": the job's queue did not accept it. The next review makes it ready again.
+
+The calls of `failure_calls` share the table. They have no steps, and so need no review.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ SELECT_KEYS: Final = Sql.no_lock(
 SELECT_NEXT_KEYS: Final = Sql.no_lock(
     "SELECT call_key FROM mqlite_cancel_steps WHERE call_key > ? ORDER BY call_key LIMIT ?"
 )
-SELECT_READY: Final = Sql.no_lock("SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready'")
+SELECT_READY: Final = Sql.no_lock(
+    "SELECT call_key, failed_job_id <> '' FROM mqlite_cancel_calls WHERE status = 'ready' LIMIT ?"
+)
 LOCK_CALLS: Final = Sql.skip_locked(
     f"SELECT call_key, status FROM mqlite_cancel_calls WHERE {in_list('call_key')}"
 )

@@ -1,0 +1,56 @@
+"""Gives each job of a schedule its *interval*: from the previous job's due time to its own.
+
+The intervals of the regular jobs have no gaps, because a time that was missed or skipped belongs to
+the next job. An extra run's interval ends now, and changes no other.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.durations import MAX_MS
+from mqlite.engine.schedules import schedules
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.types.schedules import Schedule
+
+_MAX_GAP_MS: Final = 9 * 366 * 86_400_000
+"""Two leap days can be eight years apart."""
+
+SELECT_END: Final = Sql.no_lock("SELECT covered_until FROM mqlite_schedules WHERE id = ?")
+SET_END: Final = Sql.write("UPDATE mqlite_schedules SET covered_until = ? WHERE id = ?")
+SET_INTERVAL: Final = Sql.write("""
+    UPDATE mqlite_jobs SET previous_scheduled_for = ?, scheduled_for = ?, schedule_timezone = ? WHERE seq = ?
+""")
+
+
+def last_due_time(schedule: Schedule, earliest: int, latest: int) -> int:
+    """Returns the schedule's last time up to `latest`, or `earliest` if it has none after that."""
+    end = latest
+    while earliest < end:
+        middle = (earliest + end) // 2
+        following = schedules.next_run_after(schedule, middle) or MAX_MS
+        earliest, end = (
+            (following, max(end, following)) if following <= latest else (earliest, middle)
+        )
+    return earliest
+
+
+def find_start(schedule: Schedule, due_at: int) -> OperationSteps[int]:
+    """Returns where the interval that includes `due_at` starts. For a schedule's first run, and
+    after the clock was set back, it stores the preceding time of the cron rule."""
+    [(start,)] = yield Statement(SELECT_END, (schedules.row_id(schedule),))
+    if not 0 < start < due_at:
+        first = min(due_at, schedule.next_run_at_ms or due_at)
+        start = last_due_time(schedule, max(first - _MAX_GAP_MS, 0), first - 1)
+        yield from set_end(schedule, start)
+    return int(start)
+
+
+def set_end(schedule: Schedule, end: int) -> OperationSteps[None]:
+    yield Statement(SET_END, (end, schedules.row_id(schedule)))
+
+
+def store(schedule: Schedule, due_at: int, job_seq: int) -> OperationSteps[None]:
+    start = yield from find_start(schedule, due_at)
+    yield Statement(SET_INTERVAL, (start, due_at, schedule.timezone, job_seq))

@@ -1,0 +1,101 @@
+"""Stores the call of a task's `on_failure` handler, in the transaction in which its job fails.
+
+Workers store each task's `FailureHandler`, so a job that completes has no part in this. The call is
+a cancel call that has no steps, and is ready immediately.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.engine import content
+from mqlite.engine.state import follow_ups, stored_values
+from mqlite.engine.state.jobs import job_properties
+from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, fetch
+from mqlite.runtime.uuids import new_uuid
+from mqlite.serialization.unknown_fields import decode_known_fields
+from mqlite.types.controls import FailureHandler
+from mqlite.types.jobs import FAILURE_PROPERTY, IS_HANDLER, Job, OutJob
+
+_COLUMN_BY_FIELD: Final = {
+    "id": "job_id",
+    "queue": "queue_name",
+    "seq_number": "seq",
+    "subject": "subject",
+    "error": "error",
+    "attempts": "attempts",
+    "parent_id": "parent_id",
+    "enqueued_at_ms": "enqueued_at",
+    "finished_at_ms": "finished_at",
+}
+"""The fields of `Job` that a handler gets."""
+_decoder: Final = msgspec.json.Decoder(FailureHandler)
+
+SELECT_TASKS: Final = Sql.no_lock(
+    f"SELECT DISTINCT subject FROM mqlite_jobs WHERE {in_list('seq')}"
+)
+SELECT_FAILED: Final = Sql.no_lock(f"""
+    SELECT {job_properties.OF_MESSAGE_SQL}, {job_properties.SHOWN_SQL},
+           {", ".join(f"j.{column}" for column in _COLUMN_BY_FIELD.values())}
+      FROM mqlite_jobs AS j WHERE {in_list("j.seq")}
+""")
+INSERT_CALL: Final = Sql.insert("""
+    INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job, failed_job_id)
+    VALUES (?, ?, 'ready', ?, ?)
+""")
+DELETE_CALLS: Final = Sql.write(
+    f"DELETE FROM mqlite_cancel_calls WHERE {in_list('failed_job_id')} AND failed_job_id <> ''"
+)
+
+
+def store(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Stores a call for each of these newly failed jobs whose task has a handler."""
+    handlers = {}
+    for task in filter(None, (yield from fetch(str, SELECT_TASKS, json.dumps(seqs)))):
+        key = FailureHandler.key_of(task)
+        for value in (yield from stored_values.get_values([key], {}).create_steps()):
+            with suppress(msgspec.DecodeError):  # A bad value must not keep the job from failing.
+                handlers[task] = decode_known_fields(_decoder, value.data)
+    if not handlers:
+        return
+    now: int = yield GET_TIME
+    rows = []
+    for stored, shown, *columns in (yield Statement(SELECT_FAILED, (json.dumps(seqs),))):
+        job = Job(state="failed", **dict(zip(_COLUMN_BY_FIELD, columns, strict=True)))
+        properties = content.decode_properties(stored or "")
+        if job.subject in handlers and FAILURE_PROPERTY not in properties:
+            # The error may quote a tenant's data, so erasing the tenant must find the call.
+            inherited = job_properties.indexed(properties)
+            call = _build_call(handlers[job.subject], job, inherited, new_uuid(now))
+            call.keep_arguments &= inherited == job_properties.decode(shown)
+            rows.append((call.id, call.queue, msgspec.json.encode(call), job.id))
+    if rows:
+        yield ExecuteMany(INSERT_CALL, rows)
+        yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [""])
+
+
+def _build_call(handler: FailureHandler, job: Job, properties: dict[str, str], id_: str) -> OutJob:
+    body = msgspec.json.encode({"args": [job]})
+    properties = properties | {FAILURE_PROPERTY: IS_HANDLER}
+    call = replace(handler.job, id=id_)
+    call.message = replace(call.message, body=body, properties=properties)
+    if handler.key_fields:
+        values = [getattr(job, name) for name in _COLUMN_BY_FIELD if name in handler.key_fields]
+        call.unique = blake2b(
+            msgspec.json.encode([call.unique, values]), digest_size=16
+        ).hexdigest()
+    return call
+
+
+def delete(job_ids: Collection[str]) -> OperationSteps[None]:
+    """Deletes the pending calls for jobs that a user is deleting, because they quote the errors."""
+    if job_ids:
+        yield ExecuteMany(DELETE_CALLS, [(json.dumps([*job_ids]),)])
