@@ -29,7 +29,7 @@ from mqlite.queue import MQ
 from mqlite.requests.base import run_requests
 from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE, find_schedule
 from mqlite.types.integers import MAX_INT64
-from mqlite.types.jobs import OutJob
+from mqlite.types.jobs import TYPE_NOTES_PROPERTY, OutJob
 from mqlite.types.messages import MessageFields
 from mqlite.types.schedules import (
     DEFAULT_NEXT_RUNS,
@@ -111,6 +111,8 @@ def _keep_job(stored: Schedule, settings: dict[str, Any]) -> None:
     """Adds a schedule's job to the settings. Any message fields among them move into the job."""
     fields = {name: settings.pop(name) for name in settings.keys() & MessageFields.__annotations__}
     fields["properties"] = stored.message.properties | fields.get("properties", {})
+    if fields.keys() & {"body", "json"}:
+        fields["properties"].pop(TYPE_NOTES_PROPERTY, None)  # They describe the old arguments.
     settings["job"] = stored._build_job(stored.queue, replace(stored.message, **fields))
     settings["clock_change"] = stored.clock_change
 

@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from mqlite.errors import MqliteError, NotFound, PermissionDenied, Unavailable
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs, values
@@ -73,7 +75,9 @@ def _wait_unless_deadlocked(
 ) -> RequestGenerator[Job]:
     """Returns the awaited job when it has finished. Raises Unavailable in a deadlock. `caller_id`
     is the job that waits, and `worker_id` is its worker."""
-    job = yield from jobs.get_job(awaited_id, wait=_CHECK_INTERVAL_S)
+    read = jobs.GetJob(id=awaited_id, with_type_notes=True)
+    wait = replace(read, wait_time_ms=_CHECK_INTERVAL_S * 1000)
+    job: Job = yield wait
     if job.finished:  # a short wait needs no marker
         return job
     deadlocked = False
@@ -84,7 +88,7 @@ def _wait_unless_deadlocked(
             yield values.set_value(_marker_key(caller_id), awaited_id.encode(), ttl=_MARKER_TTL_S)
             deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
         # Fetch the job even after finding a deadlock, because it may have finished meanwhile.
-        job = yield from jobs.get_job(awaited_id, wait=0 if deadlocked else _CHECK_INTERVAL_S)
+        job = yield read if deadlocked else wait
     with suppress(MqliteError):
         yield values.delete_values([_marker_key(caller_id)])
     if job.finished:

@@ -49,7 +49,7 @@ class WaitHints:
         intervals_ms = iter((_WARN_AFTER_MS, _RECHECK_AFTER_MS))
         while True:
             wait_ms = min(timeout_ms - waited_ms, next(intervals_ms, MAX_WAIT_MS))
-            job: Job = yield jobs.GetJob(id=job_id, wait_time_ms=wait_ms)
+            job: Job = yield jobs.GetJob(id=job_id, wait_time_ms=wait_ms, with_type_notes=True)
             if job.finished:
                 return job
             waited_ms = max(waited_ms + wait_ms, mq.clock.elapsed() - started_ms)

@@ -23,6 +23,7 @@ from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
 from mqlite.requests.base import Request
 from mqlite.requests.events import EventReader
+from mqlite.requests.jobs import GetJob
 from mqlite.runtime.single_warnings import process_warnings
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, refuse_async_connection
@@ -190,7 +191,7 @@ class InlineConnection(AppConnection):
             self.work()
             if not skip_next_delay(self.embedded, job_id, deadline):
                 break
-        return self.embedded.get_job(job_id)
+        return self.embedded.do(GetJob(id=job_id, with_type_notes=True))
 
     async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
         async with self._running_async_hooks():
@@ -199,7 +200,7 @@ class InlineConnection(AppConnection):
                 await self.work_async()
                 if not skip_next_delay(self.embedded, job_id, deadline):
                     break
-        return self.embedded.get_job(job_id)
+        return self.embedded.do(GetJob(id=job_id, with_type_notes=True))
 
     def events(self, reader: EventReader) -> Iterator[JobEvent]:
         """Passes events on before it skips a delay, so that the test can react to them."""

@@ -58,7 +58,8 @@ SELECT_RECENT_KEYS: Final = Sql.no_lock(
     f"SELECT limit_key FROM mqlite_jobs WHERE seq > 0 ORDER BY seq DESC LIMIT {_MAX_RECENT_ROWS}"
 )
 SELECT_RECENT_PROPERTIES: Final = Sql.no_lock(f"""
-    SELECT CASE WHEN length(properties) < 4096 THEN properties END FROM mqlite_job_properties
+    SELECT CASE WHEN length(properties) < 4096 AND digest <> '{job_properties.TYPE_NOTES}' THEN properties END
+      FROM mqlite_job_properties
      WHERE seq > 0 ORDER BY seq DESC LIMIT {_MAX_RECENT_ROWS}
 """)
 

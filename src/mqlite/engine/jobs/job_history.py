@@ -36,7 +36,7 @@ SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
       FROM mqlite_messages AS m WHERE seq = ? AND lock_token = ?
 """)
 SELECT_CHILD_SIZES: Final = Sql.no_lock(f"""
-    SELECT a.seq, coalesce(length(a.result), 0), d.place
+    SELECT a.seq, coalesce(length(a.result), 0) + coalesce(length(a.type_notes), 0), d.place
       FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE d.job_id = :job_id AND d.place >= :first_place AND d.place < :end_place
      ORDER BY d.place DESC LIMIT :limit
@@ -58,7 +58,9 @@ def read(seq: int, token: str, after_id: int, from_gather: int) -> OperationStep
         return HistoryPage()
     if from_gather:
         return HistoryPage(children=(yield from _read_children(job_id, from_gather)))
-    listing = checkpoint_listing.list_steps(job_id, "", after_id or _BEFORE_ALL_IDS, 0)
+    listing = checkpoint_listing.list_steps(
+        job_id, "", after_id or _BEFORE_ALL_IDS, 0, with_type_notes=True
+    )
     records = yield from listing.create_steps()
     page = HistoryPage(next_after=records.next_after)
     for record in records.steps:
@@ -86,7 +88,7 @@ def _read_children(job_id: str, gather_id: int) -> OperationSteps[dict[int, list
     seqs = checkpoint_listing.ids_on_page(size_rows, MAX_JOBS_PER_PAGE)
     if len(seqs) < len(size_rows):
         del seqs[gather_ids.index(gather_ids[len(seqs)]) :]
-    child_by_seq = yield from checkpoint_listing.load_children(seqs)
+    child_by_seq = yield from checkpoint_listing.load_children(seqs, with_type_notes=True)
     children: dict[int, list[Job]] = {}
     for id_, seq in reversed([*zip(gather_ids, seqs, strict=False)]):
         if seq in child_by_seq:

@@ -101,3 +101,7 @@ DROP INDEX mqlite_jobs_unindexed;
 UPDATE mqlite_queues SET max_counts = 'failures' WHERE max_counts = 'deliveries';
 
 ALTER TABLE mqlite_queues ADD COLUMN declarations TEXT;
+
+-- What the JSON of a result or value does not say about its Python types. NULL for plain JSON.
+ALTER TABLE mqlite_jobs ADD COLUMN type_notes BLOB;
+ALTER TABLE mqlite_checkpoints ADD COLUMN type_notes BLOB;

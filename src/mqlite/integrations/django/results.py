@@ -24,6 +24,7 @@ from mqlite.errors import JobFailed
 from mqlite.integrations.django.compat import base, normalize_json
 from mqlite.integrations.django.importing import import_task
 from mqlite.runtime.lazy_regex import lazy_regex
+from mqlite.tasks.context import current_task
 from mqlite.types.activity import JobAttempt
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, Job
 from mqlite.types.messages import MessageData
@@ -73,7 +74,14 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
 def round_trip_json(value: Any) -> Any:
     """Returns the value as it will be read back from JSON. NaN is rejected, because it would become
     None."""
-    return json.loads(json.dumps(normalize_json(value), allow_nan=False))
+    try:
+        plain = normalize_json(value)
+    except TypeError:
+        # A task may pass on what a step has returned, such as a `Decimal`, which Django refuses.
+        if not current_task()._cached_job_run:
+            raise
+        plain = msgspec.to_builtins(value, str_keys=True)
+    return json.loads(json.dumps(plain, allow_nan=False))
 
 
 def decode_task_call(message: MessageData) -> TaskCall:
