@@ -8,6 +8,7 @@ import socket
 import sys
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
+from decimal import Decimal
 from functools import wraps
 from typing import Any
 
@@ -126,6 +127,15 @@ async def nap() -> str:
     await task.astep("note", seen.append, "once")
     await task.asleep("nap", 0)
     return await task.await_signal("never", timeout=0)
+
+
+@base.task
+def bill() -> Any:
+    task = mqlite.current_task()
+    with transaction.atomic():
+        row = task.using(on=connection).step("row", lambda: {7: Decimal("1.50")})
+    task.gather("notes", [job(note, row)])
+    return [row, str(row[7] * 2)]
 
 
 @base.task
@@ -396,6 +406,10 @@ class Cases(SimpleTestCase):
         send_signal(nap, result.id, "never", "after all")
         self.mq.retry_job(result.id)
         assert (self.worked(result).return_value, seen) == ("after all", ["once"])
+
+    def test_a_step_keeps_its_types_and_the_task_may_pass_them_on_as_json(self) -> None:
+        assert self.worked(bill.enqueue()).return_value == [{"7": "1.50"}, "3.00"]
+        assert seen == [{"7": "1.50"}]
 
     def test_a_task_that_is_called_directly_does_not_share_the_callers_checkpoints(self) -> None:
         assert self.worked(export_all.enqueue()).return_value == 1

@@ -195,7 +195,7 @@ def quotas(mq, name):
 
 def running_job(mq, name):
     job = mq.enqueue("own", "{}", subject="small", limit=mqlite.limit(name, concurrency=5))
-    mq.update_job(job, priority=1)
+    mq.update_job(job, priority=1, kwargs={"data": b"typed"})
     take(mq).reject()
     mq.retry_job(job)
     lease = lease_of(message := take(mq))
@@ -206,7 +206,7 @@ def running_job(mq, name):
     mq.do(activity.SaveSnapshot(**lease, attempt=AttemptReport()))
     mq.do(activity.GetStack(id=job.id))
     mq.do(jobs.CanceledJobs(queue="own"))
-    message.complete(result=1)
+    mq.do(settling.Complete(**lease_of(message), result="1", type_notes='"Decimal"'))
     mq.get_job(job)
     mq.attempts(job)
 

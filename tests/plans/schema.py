@@ -81,7 +81,7 @@ MARKERS = {
     "mqlite_finished.seq": "negative: a message of a topic's history (IS_IN_HISTORY)",
     "mqlite_finished.queue_id": "0: a canceled dependent (KEPT_DEPENDENT_QUEUE_ID); -1: a canceled child"
     " (KEPT_CHILD_QUEUE_ID); lower: a topic's history (history_id)",
-    "mqlite_job_properties.digest": "'unknown': the job's properties were not kept (UNKNOWN)",
+    "mqlite_job_properties.digest": "'unknown': the job's properties were not kept (UNKNOWN); 'type notes': those of its arguments (TYPE_NOTES)",
     "mqlite_jobs.retain_ms": "-1: erased (IS_ERASED)",
     "mqlite_jobs.error": "its first words can mean: canceled by a predecessor (predecessor_error) or a debounce"
     " (superseded_error), an unknown task (UNKNOWN_TASK_REASON_PREFIX), an invalid result (INVALID_RESULT_REASON)",

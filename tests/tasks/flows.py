@@ -69,6 +69,18 @@ def make_app(location, database="", folder="."):
                 task.checkpoint("row", row + 1, on=connection)
         return [payment, labels, answer]
 
+    @app.task(name="echo", retries=0)
+    async def echo(value):
+        return await current_task().astep("echo", lambda: value)
+
+    @app.task(name="passes_on", retries=0)
+    def passes_on(value):
+        task = current_task()
+        with transaction(database) as connection:
+            steps = task if location.startswith("http") else task.using(on=connection)
+            stored = steps.step("read", lambda: value)
+        return [stored, *task.gather("children", [echo.job(stored), echo.job("plain")])]
+
     @app.task(name="waits", retries=0, limit=1, timeout="1m")
     async def waits(order: int) -> list:
         task = current_task()

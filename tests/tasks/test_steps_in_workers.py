@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
+from decimal import Decimal
 from pathlib import Path
 
 import psutil
@@ -92,6 +93,13 @@ def test_a_worker_with_one_slot_runs_waiting_jobs_and_stops_a_loop_when_it_drain
     eventually(lambda: len(shop.notes()) > done)
     (shop.folder / "enough").touch()
     assert [*map(str, range(loop.result(PATIENCE_S)))] == shop.notes()[2:]
+
+
+@pytest.mark.parametrize("shop", ["file", "http", "postgres"], indirect=True)
+def test_values_keep_their_types_between_processes(shop):
+    shop.worker()
+    row = {10: Decimal("1.50"), 9: {"1.50", b"paid"}}
+    assert shop.tasks["passes_on"].enqueue(row).result(PATIENCE_S) == [row, row, "plain"]
 
 
 @pytest.mark.parametrize("shop", ["file"], indirect=True)
