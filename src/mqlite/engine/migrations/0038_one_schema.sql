@@ -111,3 +111,9 @@ ALTER TABLE mqlite_jobs ADD COLUMN schedule_timezone TEXT;
 -- The job whose failure a call reports, or '' for the `on_cancel` call of a chain.
 ALTER TABLE mqlite_cancel_calls ADD COLUMN failed_job_id TEXT NOT NULL DEFAULT '';
 CREATE INDEX mqlite_cancel_calls_failed_job ON mqlite_cancel_calls (failed_job_id) WHERE failed_job_id <> '';
+
+-- What the JSON of a result or value does not say about its Python types. NULL for plain JSON.
+ALTER TABLE mqlite_jobs ADD COLUMN type_notes BLOB;
+ALTER TABLE mqlite_checkpoints ADD COLUMN type_notes BLOB;
+-- The order in which async steps have ended.
+ALTER TABLE mqlite_checkpoints ADD COLUMN step_rank INTEGER NOT NULL DEFAULT 0;
