@@ -67,7 +67,8 @@ def store(
     if reconciler.is_suspended():  # An old worker's new child must not undo a deploy.
         return []
     name_by_key = {FailureHandler.key_of(name): name for name in {*names, *handlers}}
-    keys, stored = [*name_by_key], {}
+    keys = [*name_by_key]
+    stored: dict[str, bytes] = {}
     try:
         for start in range(0, len(keys), MAX_KEYS):
             found = yield from values.get_values(keys[start : start + MAX_KEYS])
