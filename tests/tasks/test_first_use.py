@@ -7,6 +7,7 @@ import sys
 import warnings
 from contextlib import ExitStack
 from datetime import date
+from pathlib import PurePosixPath
 
 import pytest
 
@@ -114,7 +115,10 @@ def test_an_unknown_task_is_reported_until_a_worker_knows_it(mq):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ({"y": [date.min]}, r"argument 'y' .*\$\[0\].* this date.*annotate the parameter"),
+        (
+            {"y": [PurePosixPath("a")]},
+            r"argument 'y' .*\$\[0\].* this PurePosixPath.*annotate the parameter",
+        ),
         ({"x": date.min}, r"argument 'x' .*given: date.*change the annotation"),
         ({"y": {"a": range(1)}}, "argument 'y' .*range cannot .*such as an id"),
     ],
