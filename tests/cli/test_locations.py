@@ -109,6 +109,7 @@ def test_a_local_command_advises_db_if_the_app_uses_a_broker(cli, ok, project, w
         ("", "worker located --app located", "either"),
         ("app = mqlite.App()", "worker located --in-process", "include="),
         ("", "peek q", "no database at"),
+        ("", "jobs list", "no database at"),
         ("", "jobs show 1", "no database at"),
         ("", "receive q", "no database at"),
         ("", "doctor", "mq.db"),
@@ -123,7 +124,7 @@ def test_a_refused_command_creates_no_file(cli, project, source, words, problem)
     assert not list(Path().glob("*.db*"))
 
 
-@pytest.mark.parametrize("words", ["list", "jobs list", "schedules list", "status", "observe"])
+@pytest.mark.parametrize("words", ["list", "schedules list", "status", "observe"])
 def test_a_listing_of_the_missing_default_database_warns(cli, words):
     result = cli(*words.split(), "--output=json")
     assert result.code == 0

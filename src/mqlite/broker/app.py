@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from mqlite.broker import console, discovery, rpc
 from mqlite.broker.asgi import (
+    AUTHENTICATED_SCOPE_KEY,
     RESPOND_SCOPE_KEY,
     Header,
     Receive,
@@ -32,6 +33,7 @@ from mqlite.broker.asgi import (
     request_target,
 )
 from mqlite.broker.auth import (
+    PUBLIC_PATHS,
     AccessKeyVerifier,
     Authenticator,
     CredentialRefused,
@@ -53,6 +55,7 @@ from mqlite.broker.routes import (
     HttpApi,
     HttpResponse,
     HttpRoute,
+    MethodNotAllowed,
     ServerCall,
 )
 from mqlite.durations import to_ms
@@ -63,7 +66,6 @@ from mqlite.errors import (
     MqliteError,
     NotFound,
     PermissionDenied,
-    Unsupported,
 )
 from mqlite.requests.checks import validate_bool
 from mqlite.runtime.safe_logging import get_logger
@@ -241,6 +243,10 @@ class Broker:
         else:
             call.permissions = permissions_or_digest
         call.authenticated_at_s = time.perf_counter()
+        if AUTHENTICATED_SCOPE_KEY in call.scope and not (
+            self.auth.is_enabled and call.path in PUBLIC_PATHS
+        ):
+            call.scope.pop(AUTHENTICATED_SCOPE_KEY)()
 
         if route is None:  # Health checks, metrics and unknown paths.
             return await discovery.handle(
@@ -276,7 +282,7 @@ class Broker:
         if self._read_only and not route.only_reads:
             raise PermissionDenied("this server is read-only")
         if route.method and call.scope["method"] != route.method:
-            raise Unsupported(f"this path accepts only {route.method}")
+            raise MethodNotAllowed([route.method])
         if self.stopping:
             raise Closed("the broker is stopping")
         share = self.budget.add_request(is_settlement=route.is_settlement)

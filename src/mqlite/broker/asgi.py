@@ -21,6 +21,9 @@ RESPOND_SCOPE_KEY: Final = "mqlite.respond"
 """The scope key of a `Respond` function, to be used instead of `Send`."""
 SHORT_OF_FILES_SCOPE_KEY: Final = "mqlite.short_of_files"
 """The scope has this key if the server cannot afford to keep the request's connection open."""
+AUTHENTICATED_SCOPE_KEY: Final = "mqlite.authenticated"
+"""The scope key of a function to call once the request's token is accepted. The key is missing if
+the server already trusts the connection."""
 
 Respond = Callable[[int, list[Header], bytes], "bool | asyncio.Future[bool]"]
 """Sends a response with this status, headers and body.

@@ -16,8 +16,8 @@ from mqlite.broker.asgi import TEXT_CONTENT_TYPE, Header, mount_prefix
 from mqlite.broker.auth import PUBLIC_PATHS, denial_message
 from mqlite.broker.monitoring import METRICS_CONTENT_TYPE_HEADER, METRICS_PATH
 from mqlite.broker.rest import openapi
-from mqlite.broker.routes import HttpResponse, ServerCall
-from mqlite.errors import Closed, InvalidArgument, NotFound, PermissionDenied, Unsupported
+from mqlite.broker.routes import HttpResponse, MethodNotAllowed, ServerCall
+from mqlite.errors import Closed, InvalidArgument, NotFound, PermissionDenied
 from mqlite.runtime.text_input import parse_bool
 from mqlite.wire.codec import encode
 from mqlite.wire.contract import RPC_BY_PATH
@@ -74,7 +74,7 @@ async def handle(
     if call.path == HEALTH_PATH:
         return HttpResponse(200, HEALTHY_BODY, TEXT_CONTENT_TYPE)
     if call.path in PUBLIC_PATHS and call.scope["method"] not in ("GET", "HEAD"):
-        raise Unsupported("this path accepts only GET")
+        raise MethodNotAllowed(["GET", "HEAD"])
     if call.path == LIVE_PATH:
         return HttpResponse(200, b"", content_type=None)
     if call.path == READY_PATH:

@@ -25,16 +25,16 @@ async def read_body(call: ServerCall, share: BudgetShare, max_bytes: int) -> byt
         accept_complete_body(call, body, share, max_bytes)
         return body
 
+    # This check comes first, because `receive` may ask the client for the body with 100 Continue.
+    content_length = get_header(call.scope, b"content-length")
+    if content_length is not None and content_length.isdigit() and int(content_length) > max_bytes:
+        raise _too_large_error(max_bytes)
     event = await call.asgi_receive()
     if not event.get("more_body"):
         body = _body_chunk(event)
         accept_complete_body(call, body, share, max_bytes)
         return body
 
-    # The body arrives in several chunks. Refuse it early if it is announced as too large.
-    content_length = get_header(call.scope, b"content-length")
-    if content_length is not None and content_length.isdigit() and int(content_length) > max_bytes:
-        raise _too_large_error(max_bytes)
     buffer = bytearray()
     while True:
         chunk = _body_chunk(event)

@@ -9,7 +9,7 @@ ends.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -25,7 +25,7 @@ from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.admin import keys
 from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
-from mqlite.errors import MqliteError, Unavailable
+from mqlite.errors import MqliteError, Unavailable, Unsupported
 from mqlite.stores.tickets import ResultSink
 from mqlite.types.limits import ReserveMemory
 from mqlite.wire.contract import RequiredPermission
@@ -38,6 +38,14 @@ NO_CONTENT: Final = int(HTTPStatus.NO_CONTENT)
 """This is a plain int for speed: the status of every response is compared with it, and an enum
 member is slower to look up."""
 DEFAULT_RETAIN_COMPLETED_MS: Final = 7 * 24 * 3600 * 1000  # One week.
+
+
+class MethodNotAllowed(Unsupported):
+    """The path exists, but not for this HTTP method."""
+
+    def __init__(self, methods: Sequence[str]) -> None:
+        self.allow = ", ".join(methods)
+        super().__init__(f"this path accepts only {self.allow}")
 
 
 class HttpRoute(msgspec.Struct, frozen=True):
@@ -55,6 +63,8 @@ class HttpRoute(msgspec.Struct, frozen=True):
     """If false, the broker does not read the body, and `decode_body` gets an empty one."""
     is_settlement: bool = False
     """The broker keeps part of the budget free for settlements."""
+    takes_messages: bool = False
+    """Whether the response may carry messages that no other client can then receive."""
     only_reads: bool = False
     """Whether a read-only broker accepts the operation."""
     checks_key_queues: bool = False
@@ -213,8 +223,10 @@ class ServerCall(msgspec.Struct):
         self.undo_if_undelivered = undo_claims.make_undo_operation(messages)
 
 
-def retry_after_header(error: MqliteError) -> tuple[Header, ...]:
-    """Returns the Retry-After header, if the error specifies a delay."""
+def error_headers(error: MqliteError) -> tuple[Header, ...]:
+    """Returns the Retry-After or Allow header, if the error calls for one."""
+    if isinstance(error, MethodNotAllowed):
+        return ((b"allow", error.allow.encode()),)
     if isinstance(error, Unavailable) and error.retry_after is not None:
         return ((b"retry-after", b"%d" % error.retry_after),)
     return ()

@@ -30,8 +30,19 @@ def raise_soft_limit() -> None:
 def max_lasting_connections() -> int:
     """Returns how many connections may stay open. The remaining files are for the database, and for
     connections that close after one request."""
+    limit = _soft_limit()
+    return limit - min(limit // 2, _MAX_RESERVED_FILES)
+
+
+def max_connections() -> int:
+    """Returns how many connections may be open, including those that close after one request."""
+    lasting = max_lasting_connections()
+    return lasting + (_soft_limit() - lasting) // 4
+
+
+def _soft_limit() -> int:
     if sys.platform != "win32":
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft != resource.RLIM_INFINITY:
-            return soft - min(soft // 2, _MAX_RESERVED_FILES)
+            return soft
     return sys.maxsize

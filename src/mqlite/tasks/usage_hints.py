@@ -63,7 +63,6 @@ _FOREIGN_OPTIONS: Final = {
     "expires": "ttl",
     "max_attempts": "retries",
     **dict.fromkeys(("result_ttl", "result_expires"), "retain"),
-    "rate_limit": "limit",
     "autoretry_for": "retry_on",
     "retry_backoff_max": "max_backoff",
     "singleton": "unique",
@@ -160,6 +159,8 @@ def _for_options(unknown: Collection[str], preferred: type = EnqueueOptions) -> 
             "; to retry for a period, use @app.task(ttl=...) with enough retries= to fill it;"
             " to choose the exceptions, use retry_on="
         )
+    if "rate_limit" in unknown:  # A plain number as `limit` would limit the concurrency instead.
+        return '; to limit the rate, use @app.task(limit=mqlite.limit("api", rate=20, per="1s"))'
     known = {*EnqueueOptions.__annotations__, *TaskOptions.__annotations__}
     options = [_FOREIGN_OPTIONS.get(name) or _find_nearest(name, known) for name in unknown]
     for declared, owner, place in sorted(_OPTION_PLACES, key=lambda each: each[0] is not preferred):

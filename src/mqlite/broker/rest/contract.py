@@ -30,8 +30,9 @@ from mqlite.broker.routes import (
     HttpApi,
     HttpResponse,
     HttpRoute,
+    MethodNotAllowed,
     ServerCall,
-    retry_after_header,
+    error_headers,
 )
 from mqlite.engine.catalog import Topic
 from mqlite.errors import (
@@ -56,14 +57,6 @@ _PREFIX_LENGTH_WITHOUT_SLASH: Final = len(PREFIX) - 1
 """The paths in `TABLE` omit `/v1`, but keep the slash that follows it."""
 _NO_ENDPOINT_LABEL: Final = "no_endpoint"
 _encode: Final = msgspec.json.Encoder().encode
-
-
-class MethodNotAllowed(Unsupported):
-    """The path exists, but not for this HTTP method."""
-
-    def __init__(self, methods: Sequence[str]) -> None:
-        self.allow = ", ".join(methods)
-        super().__init__(f"this path accepts only {self.allow}")
 
 
 TABLE: Final[EndpointTable] = EndpointTable.merge(
@@ -166,9 +159,6 @@ def _error_response(error: MqliteError, path: str) -> HttpResponse:
         # The client has disconnected, so only the log sees this status.
         return HttpResponse(error.status, b"")
     code, status = _code_and_status(error)
-    extra_headers = retry_after_header(error)
-    if isinstance(error, MethodNotAllowed):
-        extra_headers = ((b"allow", error.allow.encode()),)
     # Only these two errors report the request's path, in the field `instance`.
     has_instance = isinstance(error, TopicNotFound | Unauthenticated)
     body = outputs.Problem(
@@ -180,7 +170,7 @@ def _error_response(error: MqliteError, path: str) -> HttpResponse:
         instance=unquote(path.partition("?")[0]) if has_instance else "",
         reason=_reason(error, code),
     )
-    return HttpResponse(status, _encode(body) + b"\n", _PROBLEM_CONTENT_TYPE, extra_headers)
+    return HttpResponse(status, _encode(body) + b"\n", _PROBLEM_CONTENT_TYPE, error_headers(error))
 
 
 def _truncate_detail(text: str) -> str:

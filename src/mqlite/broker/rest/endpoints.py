@@ -197,6 +197,7 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     is_body_optional: bool = False
     """Whether the body may be empty or null."""
     is_settlement: bool = False
+    takes_messages: bool = False
     for_named_queues: bool = False
     """Whether a key for named queues may use it, on the path's subscriber or else its topic."""
     changes_subscribers: bool = False
@@ -236,6 +237,7 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
             method=method,
             takes_body=self.request_type is not None,
             is_settlement=self.is_settlement,
+            takes_messages=self.takes_messages,
             only_reads=only_reads,
             checks_key_queues=self.for_named_queues,
         )

@@ -19,6 +19,7 @@ CLOSE_FIELD: Final[Header] = (b"connection", b"close")
 _CHUNKED_FIELD: Final[Header] = (b"transfer-encoding", b"chunked")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 _FAILURE_TEXT: Final = b"Internal Server Error"
+_CHECKED_FIELDS: Final = frozenset((b"host", b"expect", b"transfer-encoding"))
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
@@ -38,10 +39,15 @@ def _status_and_date_lines(status: int, now_s: int) -> bytes:
     return f"HTTP/1.1 {status} {_PHRASES.get(status, '')}\r\ndate: {date}\r\n".encode()
 
 
+class Refused(Exception):
+    """The server refuses a request. The arguments are the status and the message."""
+
+
 class RequestCarrier(Protocol):
     """What a request needs of its `HttpConnection`, whose module imports this one."""
 
     transport: asyncio.Transport
+    is_half_closed: bool
 
     def write(self, data: bytes, body: bytes = b"") -> bool | asyncio.Future[bool]: ...
     def resume_reading(self) -> None: ...
@@ -61,6 +67,8 @@ class HttpRequest:
     """Whether part of the body has yet to arrive."""
     expects_continue = False
     """Whether the client waits for `100 Continue` before it sends the body."""
+    header_memory = 0
+    """The estimated size of the parsed header, if the connection is anonymous."""
     response_started = False
     is_over = False
     """Whether the response has been delivered, or never will be."""
@@ -75,12 +83,28 @@ class HttpRequest:
         self.keep_alive = keep_alive
         """Whether the connection stays open after the response."""
 
-    def expect_body(self) -> None:
-        """Prepares a request whose header has just been parsed for the body that may follow."""
+    def check_header(self) -> None:
+        """Checks the header that has just been parsed, and prepares for the body that may follow.
+        Raises Refused."""
         self.body, self.more_body = bytearray(), True
+        is_http_1_1 = self.scope["http_version"] == "1.1"
+        hosts = 0
+        codings: list[bytes] = []
         for name, value in self.scope["headers"]:
-            if name == b"expect" and value.lower() == b"100-continue":
-                self.expects_continue = True
+            if name not in _CHECKED_FIELDS:
+                continue
+            if name == b"host":
+                hosts += 1
+            elif name == b"transfer-encoding":
+                codings += value.lower().replace(b",", b" ").split()
+            elif value.lower() == b"100-continue":
+                self.expects_continue = is_http_1_1
+        if hosts != 1 and (hosts or is_http_1_1):
+            raise Refused(400, "the request must have exactly one Host header")
+        if codings and codings != [b"chunked"]:
+            # Unless chunked comes last, the body's end is unknown (RFC 9112, 6.3).
+            status = 501 if codings[-1] == b"chunked" else 400
+            raise Refused(status, "the only supported Transfer-Encoding is chunked")
 
     def wake(self) -> None:
         """Makes a waiting `receive` check the request again."""
@@ -111,7 +135,8 @@ class HttpRequest:
                 self.respond(500, [TEXT_CONTENT_TYPE, length], _FAILURE_TEXT)
 
     async def receive(self) -> Event:
-        """ASGI's `receive`. After the body, it waits until the request is over."""
+        """ASGI's `receive`. After the body, it waits until the request is over, or the client has
+        closed its sending half."""
         if self.expects_continue and not (self.response_started or self.is_over):
             self.expects_continue = False
             self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -121,6 +146,8 @@ class HttpRequest:
             if body is not None and (body or not more_body):
                 self.body = bytearray() if more_body else None
                 return {"type": "http.request", "body": bytes(body), "more_body": more_body}
+            if self._connection.is_half_closed:
+                break
             self._changed = self._changed or asyncio.Event()
             self._changed.clear()
             await self._changed.wait()
@@ -172,6 +199,8 @@ class HttpRequest:
         self.response_started = True
         if self.scope["method"] == "HEAD":
             self._sends_body = False
+        if self.expects_continue and self.more_body:  # The client may never send the body.
+            self.keep_alive = False
         if not self.keep_alive:
             fields = [*fields, CLOSE_FIELD]
         if self._sends_chunks:

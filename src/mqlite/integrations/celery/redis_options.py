@@ -1,6 +1,6 @@
-"""Ignores the options of Celery's Redis broker and backend that have no meaning for mqlite.
+"""Ignores the options of Celery's Redis and RabbitMQ transports that have no meaning for mqlite.
 
-An application that moves from Redis may still have these options in its configuration. They are
+An application that moves to mqlite may still have these options in its configuration. They are
 dropped with one warning, so that the application still starts.
 """
 
@@ -51,6 +51,27 @@ _IGNORED: Final = frozenset(
     ]
 )
 """The options that both the broker and the result backend ignore."""
+_RABBITMQ_OPTIONS: Final = frozenset(
+    [
+        "channel_max",
+        "client_properties",
+        "confirm_timeout",
+        "connect_timeout",
+        "frame_max",
+        "heartbeat",
+        "locale",
+        "login_method",
+        "on_blocked",
+        "on_open",
+        "on_tune_ok",
+        "on_unblocked",
+        "read_timeout",
+        "socket_settings",
+        "write_timeout",
+    ]
+)
+"""The options of RabbitMQ's connection. `ssl` and `virtual_host` stay refused, because ignoring
+them would drop encryption, or mix the tasks of two applications."""
 
 _warned: Final[dict[DatabaseAddress, set[str]]] = {}
 """The options for which this process has already warned, by database."""
@@ -65,7 +86,7 @@ def _ignored_by_broker(options: Mapping[str, Any]) -> set[str]:
     unused = {"result_chord_ordered", "retry_policy"}  # only Redis's result backend reads these
     if not options.get("global_keyprefix"):
         unused.add("global_keyprefix")
-    return options.keys() & (_IGNORED | unused)
+    return options.keys() & (_IGNORED | _RABBITMQ_OPTIONS | unused)
 
 
 def _ignored_by_backend(options: Mapping[str, Any]) -> set[str]:
@@ -115,7 +136,7 @@ def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
     for warned_address in addresses:
         _warned.setdefault(warned_address, set()).update(names)
     logging.getLogger("mqlite.celery").warning(
-        "mqlite ignores these Redis transport options: %s", ", ".join(sorted(names))
+        "mqlite ignores these transport options: %s", ", ".join(sorted(names))
     )
 
 

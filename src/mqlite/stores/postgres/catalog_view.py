@@ -14,7 +14,11 @@ from collections.abc import Callable
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.steps import Row
 from mqlite.stores.name_cache import CatalogCache
-from mqlite.stores.postgres.catalog_version import INCREMENT_VERSION, only_row
+from mqlite.stores.postgres.catalog_version import (
+    INCREMENT_VERSION,
+    TRY_INCREMENT_VERSION,
+    only_row,
+)
 from mqlite.stores.postgres.name_cache import SharedNameCache, VersionedNameCache
 
 
@@ -84,7 +88,10 @@ class CatalogView:
         """Increments the version in the database, if the transaction has changed a queue or topic.
         Call it just before the commit."""
         if self.was_changed:
-            (self._written_version,) = only_row(self._execute(INCREMENT_VERSION))
+            rows = self._execute(TRY_INCREMENT_VERSION if self._can_restart else INCREMENT_VERSION)
+            if not rows and self._can_restart:
+                raise RestartOperation
+            (self._written_version,) = only_row(rows)
             had_concurrent_change = self._written_version != self.cached_version + 1
             if had_concurrent_change and self._can_restart:
                 # The other transaction might have created a queue or topic with the same name.
