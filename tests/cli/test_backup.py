@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
+from mqlite.stores.sqlite.admin import backup
 
 from .conftest import Run
 
@@ -420,3 +421,29 @@ def test_a_link_is_not_replaced(filled: Path, snapshot: Path, cli: Run, leads_to
     snapshot.symlink_to(snapshot if leads_to == "itself" else snapshot.with_name("nowhere"))
     cli("backup", str(snapshot))
     assert snapshot.is_symlink()
+
+
+@pytest.fixture
+def as_another_user(filled: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if sys.platform == "win32":
+        pytest.skip("Windows has no user ids")
+    monkeypatch.setattr(os, "geteuid", lambda: filled.stat().st_uid + 1)
+
+
+@pytest.mark.usefixtures("as_another_user")
+def test_another_user_leaves_no_files_next_to_a_closed_database(
+    ok: Ok, filled: Path, snapshot: Path
+) -> None:
+    ok("backup", str(snapshot))
+    assert not [*filled.parent.glob("*-wal"), *filled.parent.glob("*-shm")]
+    with mqlite.open(snapshot) as mq:
+        assert mq.stats("jobs").active == 300
+
+
+@pytest.mark.usefixtures("as_another_user")
+def test_another_user_gets_no_snapshot_of_a_database_that_changes_meanwhile(
+    cli: Run, filled: Path, snapshot: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup, "_copy", lambda *_: os.utime(filled, (0, 0)))
+    assert "changed while it was read" in cli("backup", str(snapshot)).err
+    assert not [*snapshot.parent.iterdir()]

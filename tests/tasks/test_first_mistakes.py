@@ -37,6 +37,16 @@ def add(x, y):
         (lambda t: mqlite.App().task(retry_backoff_max=9), mqlite.InvalidArgument, "(max_backoff="),
         (lambda t: mqlite.App().task(singleton=True), mqlite.InvalidArgument, "task(unique=...)"),
         (lambda t: mqlite.App().task(retry_for="1h"), mqlite.InvalidArgument, "task(ttl=...)"),
+        (
+            lambda t: mqlite.App().task(rate_limit="20/s"),
+            mqlite.InvalidArgument,
+            'rate=20, per="1s"',
+        ),
+        (
+            lambda t: mqlite.App().task(fifo=True),
+            mqlite.InvalidArgument,
+            "'fifo'; a group_id orders",
+        ),
         (lambda t: t.enqueue(1, 2, retry_for="1h"), TypeError, "@app.task(ttl=...)"),
         (lambda t: t.enqueue(1, 2, session=None), TypeError, "task.using(on=...)"),
         (lambda t: t.using(connection=None), mqlite.InvalidArgument, "task.using(on=...)"),

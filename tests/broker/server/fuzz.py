@@ -111,7 +111,7 @@ class Target:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for piece in pieces:
                 connection.sendall(piece)
-                self._probe.sendall(b"HEAD /healthz HTTP/1.1\r\n\r\n")
+                self._probe.sendall(b"HEAD /healthz HTTP/1.1\r\nHost: test\r\n\r\n")
                 assert self._probe.recv(4096).endswith(b"\r\n\r\n")
             return split_responses(read_all(connection))
 
@@ -188,6 +188,9 @@ def valid_request(rng, queue):
         case _:
             stored = payload
     fields += [each for each in HARMLESS_FIELDS if rng.random() < 0.06]
+    if not (method == "POST" and status in (200, 400)):
+        # The broker would respond without asking for the body, and then close the connection.
+        fields = [each for each in fields if not each.startswith(b"Expect")]
     if rng.random() < 0.8:
         data = with_length(method, target, fields, body)
     else:

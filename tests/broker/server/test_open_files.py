@@ -46,8 +46,8 @@ def test_near_the_hard_limit_only_long_polls_are_refused(tmp_path: Path) -> None
             return connection
 
         def stays_open(connection: HTTPConnection) -> bool:
-            response = post(connection, "/healthz").getresponse()
-            assert response.read() == b"ok"
+            response = post(connection, "/mqlite.v1.AdminService/Status").getresponse()
+            assert (response.status, bool(response.read())) == (200, True)
             return not response.will_close
 
         consumers = [connect() for _ in range(LASTING)]

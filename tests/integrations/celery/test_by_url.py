@@ -93,10 +93,12 @@ print(sum(name.startswith("mqlite") for name in sys.modules.keys() - before))
     assert int(python(tmp_path, "-c", program)) < 20
 
 
-def test_redis_options_are_ignored_with_one_warning(tmp_path, caplog):
+def test_options_of_other_brokers_are_ignored_with_one_warning(tmp_path, caplog):
     url = f"mqlite+sqlite:///{tmp_path / 'jobs.db'}"
     with Celery(broker=url, backend=url, set_as_current=False) as app:
         app.conf.broker_transport_options = {
+            "client_properties": {"connection_name": "shop"},
+            "confirm_timeout": 10,
             "global_keyprefix": "",
             "priority_steps": [0, 3, 6, 9],
             "visibility_timeout": 21600,
@@ -114,7 +116,10 @@ def test_redis_options_are_ignored_with_one_warning(tmp_path, caplog):
             pools.reset()
             close_databases()
     [warning] = [each.getMessage() for each in caplog.records if each.name == "mqlite.celery"]
-    assert warning.endswith("global_keyprefix, priority_steps, sentinel_kwargs, visibility_timeout")
+    assert warning.endswith(
+        "client_properties, confirm_timeout, global_keyprefix, priority_steps, sentinel_kwargs,"
+        " visibility_timeout"
+    )
     with mqlite.open(tmp_path / "jobs.db") as mq:
         assert mq.receive("celery")[0].subject == "priority 0"  # as on Redis
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from mqlite.stores.sqlite.admin import backup
+from mqlite.stores.sqlite.admin.integrity_check import LOG_SUFFIXES
 from mqlite.stores.sqlite.admin.ownership import create_file, create_private_folder
 from mqlite.stores.sqlite.companion_files import companion_path
 from mqlite.stores.sqlite.file.disk_usage import file_size_or_zero
@@ -94,13 +95,13 @@ def find_interrupted(database: Path, file: BinaryIO) -> Path | None:
 
 def logs_of(database: Path) -> list[Path]:
     """Returns the logs that must be kept, which are those that are not empty."""
-    logs = (companion_path(database, suffix) for suffix in backup.LOG_SUFFIXES)
+    logs = (companion_path(database, suffix) for suffix in LOG_SUFFIXES)
     return [log for log in logs if file_size_or_zero(log)]
 
 
 def delete_logs(database: Path) -> None:
     """Deletes the old file's logs, which SQLite would otherwise apply to the snapshot."""
-    for suffix in (*backup.LOG_SUFFIXES, "-shm"):
+    for suffix in (*LOG_SUFFIXES, "-shm"):
         companion_path(database, suffix).unlink(missing_ok=True)
     backup.fsync_directory(database.parent)
 
