@@ -111,7 +111,7 @@ def test_path_and_method_are_checked_after_the_token(
 ) -> None:
     reply = shared_api.request(method, path)
     assert (reply.status, reply.code) == (status, code)
-    assert "allow" not in reply.headers
+    assert reply.headers.get("allow") == ("POST" if reply.status == 405 else None)
     if status == 404:
         assert reply.json["message"].startswith("no such path")
 
