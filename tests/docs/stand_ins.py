@@ -58,6 +58,12 @@ def llm(prompt: str, max_tokens: int) -> SimpleNamespace:
     return SimpleNamespace(text="an answer", usage=usage)
 
 
+def load_rows(name: str) -> int:
+    if name == "b.csv":
+        raise ValueError("line 7 has no amount")
+    return 100
+
+
 async def ask_model(prompt: str) -> str:
     return "an answer"
 
@@ -78,6 +84,11 @@ def application() -> Iterator[dict[str, Any]]:
 
         return call
 
+    def list_files(*interval: Any) -> list[str]:
+        if "list_files" in broken:
+            raise broken["list_files"]
+        return ["a.csv", "b.csv", "c.csv"]
+
     engine = create_engine(f"sqlite:///{DATABASE}")
     mqlite.configure(engine)
     Base.metadata.create_all(engine)
@@ -89,7 +100,9 @@ def application() -> Iterator[dict[str, Any]]:
             "broken": broken,
             "calls": calls.__getitem__,
             "http": Http(),
+            "list_files": list_files,
             "llm": llm,
+            "load_rows": load_rows,
         }
     finally:
         engine.dispose()
