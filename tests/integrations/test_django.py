@@ -392,3 +392,55 @@ def test_tasks_of_the_backport_get_its_signals_and_exceptions(tmp_path):
     (tmp_path / "chores.py").write_text(CHORES)
     ran = python(tmp_path, "-c", USE_CHORES)
     assert (ran.returncode, ran.stderr.count("state=FAILED")) == (0, 1)
+
+
+NIGHTLY = """
+import mqlite
+from mqlite.integrations.django import task_options
+from mqlite.integrations.django.compat import base
+
+@base.task(takes_context=True)
+def alert(context, job):
+    print("alert", job.subject, job.error)
+
+@base.task
+def page(job):
+    print("page", job.subject)
+
+@base.task
+@task_options(cron="0 3 * * *", on_failure=page)
+def nightly():
+    print("zone", mqlite.current_task().scheduled_for.tzinfo)
+    raise OSError
+"""
+LATE = """
+from mqlite.integrations.django.compat import base
+
+@base.task
+def export():
+    raise ValueError("bad record")
+"""
+
+
+def test_intervals_and_failure_handlers_follow_the_settings(tmp_path: Path) -> None:
+    (tmp_path / "shop").mkdir()
+    for name, source in ("__init__", ""), ("tasks", NIGHTLY), ("late", LATE):
+        (tmp_path / "shop" / f"{name}.py").write_text(source)
+    more = """
+TIME_ZONE = "America/Chicago"
+INSTALLED_APPS += ["shop"]
+TASKS["default"]["OPTIONS"] = {"ON_FAILURE": "shop.tasks.alert"}
+"""
+    write_settings(tmp_path, {"default": SQLITE}, more)
+    manage(tmp_path, "migrate")
+    manage(tmp_path, "mqlite_worker", "--until-empty")
+    manage(tmp_path, "shell", "-c", "from shop.late import export; export.enqueue()")
+    with mqlite.open(tmp_path / "site.db") as mq:
+        assert mq.list_schedules()[0].timezone == "America/Chicago"
+        mq.run_schedule("shop.tasks.nightly")
+    output = manage(tmp_path, "mqlite_worker", "--until-empty").stdout.splitlines()
+    assert sorted(line for line in output if line.startswith(("alert", "page", "zone"))) == [
+        "alert shop.late.export ValueError: bad record",
+        "page shop.tasks.nightly",
+        "zone America/Chicago",
+    ]

@@ -36,6 +36,10 @@ async def calls() -> None:
     task.wait_signal("go", type=int | None)
     assert_type(task.gather("all", [bare.job("a"), bare.job("b")]), list[int])
     assert_type(await task.agather("all", (fetch.job(url) for url in "ab")), list[bytes])
+    assert_type(
+        task.gather("all", [bare.job("a")], return_exceptions=True), list[int | mqlite.JobFailed]
+    )
+    assert_type(await task.agather("all", [bare.job("a")], return_exceptions=False), list[int])
     task.gather("chain", mqlite.chain(bare.job("a"), fetch.job("u")))[1].decode()
 
     task.restore("row", 0, type=int).upper()  # error

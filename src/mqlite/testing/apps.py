@@ -25,6 +25,7 @@ from mqlite.requests.base import Request
 from mqlite.requests.events import EventReader
 from mqlite.requests.jobs import GetJob
 from mqlite.runtime.single_warnings import process_warnings
+from mqlite.tasks import failure_handlers
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, refuse_async_connection
 from mqlite.tasks.queue_setup import create_missing_queues
@@ -66,7 +67,9 @@ def use_inline_connection(
 def clear_app_queues(app: App, mq: Embedded) -> None:
     """Deletes the jobs, messages and schedules of the app's queues."""
     app._import_tasks()
-    for queue in {*app.queues} & {each.name for each in mq.list_queues()}:
+    for queue in {*app.queues, *(each.queue for each in app._subscribers)} & {
+        each.name for each in mq.list_queues()
+    }:
         mq.delete_matching(queue=queue, jobs_only=True)  # all jobs, even finished ones
         mq.delete_matching(queue=queue)  # the messages that are not jobs
     for schedule in mq.list_schedules():
@@ -107,6 +110,7 @@ class InlineConnection(AppConnection):
         self._task_calls = TaskCallHistory(app, mq)
         self._attempt_errors: list[BaseException] = []
         """The exceptions of the current attempt. They are collected only with `raise_errors`."""
+        self._declared_counts = len(app.tasks), len([*app._subscribers])
         self._last_job_id = ""
         """The job id of the message that ran last. It is "" if that message was not a job, or if
         nothing has run yet."""
@@ -309,6 +313,7 @@ class InlineConnection(AppConnection):
         workers = self._app._build_workers()  # a registry with a handler for each queue
         # The test may have declared more tasks, and so more queues, since it opened the app.
         self.run(create_missing_queues(self._app.queues))
+        self._declare_late_additions()
         self._enqueue_held_jobs_early()
         self._warn_of_held_jobs()
         # This module runs the app's start and stop hooks itself. The workers therefore get only the
@@ -320,6 +325,15 @@ class InlineConnection(AppConnection):
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
         handlers = workers.prepare() if [*workers] else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]
+
+    def _declare_late_additions(self) -> None:
+        """Stores the subscribers and failure handlers that the test has added since then."""
+        app = self._app
+        if (counts := (len(app.tasks), len([*app._subscribers]))) != self._declared_counts:
+            self.run(app._subscribers._prepare_subscriptions())
+            handlers = app._registry.build_failure_handlers(app._tasks_without_own_ttl)
+            self.run(failure_handlers.store(handlers, ()))
+            self._declared_counts = counts
 
     @contextmanager
     def _around_job(self, message: Any) -> Iterator[None]:

@@ -45,25 +45,26 @@ WORKERS = {
 
 
 def work(folder, arguments, names, setting):
-    """Returns the worker's warnings."""
+    """Returns the finished worker."""
     prelude = "" if HAS_THE_SETTING else SIMULATED_SETTING
     (folder / "app.py").write_text(prelude + APP.format(names=names))
     environment = os.environ | {"PYTHON_THREAD_INHERIT_CONTEXT": setting}
     options = {"cwd": folder, "env": environment, "timeout": PATIENCE_S, "check": True}
     subprocess.run([sys.executable, "app.py"], **options)
     command = [sys.executable, "-m", "mqlite", "worker", "--until-empty", *arguments.split()]
-    done = subprocess.run(command, capture_output=True, text=True, **options)
-    assert done.stdout.count(f"setting {setting}\n") == 3  # The worker leaves the setting alone.
-    return [line for line in done.stderr.splitlines() if "WARN" in line]
+    return subprocess.run(command, capture_output=True, text=True, **options | {"check": False})
 
 
 @pytest.mark.parametrize("worker", WORKERS)
-def test_a_worker_warns_once_and_names_the_variable(tmp_path, worker):
-    [warning] = work(tmp_path, WORKERS[worker], ["tenant"], "1")
-    assert "'tenant'" in warning
-    assert warning.endswith("PYTHON_THREAD_INHERIT_CONTEXT=0")
+def test_a_worker_refuses_to_start_and_names_the_variable(tmp_path, worker):
+    done = work(tmp_path, WORKERS[worker], ["tenant"], "1")
+    assert done.returncode
+    assert "setting" not in done.stdout
+    assert "'tenant'; start the worker with PYTHON_THREAD_INHERIT_CONTEXT=0" in done.stderr
 
 
 @pytest.mark.parametrize(("names", "setting"), [([], "1"), (["tenant"], "0")])
-def test_other_workers_do_not_warn(tmp_path, names, setting):
-    assert work(tmp_path, WORKERS["children"], names, setting) == []
+def test_other_workers_start(tmp_path, names, setting):
+    done = work(tmp_path, WORKERS["children"], names, setting)
+    assert done.stdout.count(f"setting {setting}\n") == 3  # The worker leaves the setting alone.
+    assert "WARN" not in done.stderr
