@@ -11,6 +11,7 @@ import mqlite
 from console.tab import Tab
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
+from support import postgres
 from support.external import libraries, program
 
 ADMINISTRATOR = "the-administrators-token"
@@ -28,9 +29,22 @@ def chromium() -> Iterator[Browser]:
         )
 
 
+on_both_stores = pytest.mark.parametrize("database", ["sqlite", "postgres"], indirect=True)
+"""Marks the flows that change data."""
+
+
 @pytest.fixture
-def mq() -> Iterator[Embedded]:
-    with mqlite.open(":memory:") as queue:
+def database(request: pytest.FixtureRequest) -> Iterator[str]:
+    if getattr(request, "param", "") == "postgres":
+        with postgres.borrowed_schema(reuse=True) as url:
+            yield url
+    else:
+        yield ":memory:"
+
+
+@pytest.fixture
+def mq(database: str) -> Iterator[Embedded]:
+    with mqlite.open(database) as queue:
         yield queue
 
 

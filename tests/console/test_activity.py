@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 import mqlite
-from console.conftest import MONITOR
+from console.conftest import MONITOR, on_both_stores
 from console.tab import Tab
 from mqlite import AttemptReport, RunningJob
 from mqlite.embedded import Embedded
@@ -54,6 +54,7 @@ def beat(mq: Embedded) -> bool:
     return mq.do(Heartbeat(worker=worker, batch=1, samples=[sample])).drain
 
 
+@on_both_stores
 def test_one_kind_of_failure_is_found_read_and_retried(tab, mq, failed, monkeypatch):
     monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 30)
     tab.renew()
@@ -72,6 +73,7 @@ def test_one_kind_of_failure_is_found_read_and_retried(tab, mq, failed, monkeypa
     assert (mq.stats("mail").active, mq.stats("mail").dead_lettered) == (100, 49)
 
 
+@on_both_stores
 def test_an_action_under_a_search_takes_only_what_it_shows(tab: Tab, mq: Embedded, failed):
     tab.go("#/queues/mail?state=dead_lettered")
     tab.see("Redrive all")
@@ -86,6 +88,7 @@ def test_an_action_under_a_search_takes_only_what_it_shows(tab: Tab, mq: Embedde
     assert mq.stats("mail").dead_lettered == 147
 
 
+@on_both_stores
 def test_jobs_are_filtered_by_error_and_deleted(tab: Tab, mq: Embedded, failed):
     tab.go("#/jobs?state=failed&task=newsletter")
     tab.fill("Search for", "SMTP")
@@ -109,6 +112,7 @@ def test_a_job_shows_its_attempts(tab: Tab, failed: mqlite.Job):
     tab.check_looks()
 
 
+@on_both_stores
 def test_a_worker_is_shown_with_its_jobs_and_drained(tab: Tab, mq: Embedded):
     tab.go("#/workers")
     tab.see("No workers")
@@ -136,6 +140,7 @@ def test_a_monitor_sees_tasks_and_workers_but_no_errors(guarded: Tab, mq: Embedd
         expect(guarded.page.get_by_text(name, exact=True)).to_have_count(0)
 
 
+@on_both_stores
 def test_a_tenants_jobs_are_found_from_one_of_them_and_deleted(tab: Tab, mq: Embedded):
     mq.create_queue("tenants")
     jobs = [mq.enqueue("tenants", properties={"tenant": each}) for each in ("a=1", "a=1", "b")]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from console.conftest import on_both_stores
 from console.tab import Tab
 from console.test_queue import HOSTILE
 from mqlite.embedded import Embedded
 
 
+@on_both_stores
 def test_a_blocked_group_is_shown_and_released(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     tab.go("#/queues/orders")

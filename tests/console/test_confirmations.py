@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import expect
 
 import mqlite
-from console.conftest import ADMINISTRATOR
+from console.conftest import ADMINISTRATOR, on_both_stores
 from console.tab import Tab
 from mqlite import testing
 from support import patience
@@ -665,6 +665,7 @@ def open_dialog(tab, mq, steps):
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=[*CASES])
+@on_both_stores
 def test_an_action_touches_only_what_its_dialog_showed(guarded, mq, case):
     slow = arrange(mq)
     address = case.address.format(case.before(mq))
@@ -694,6 +695,7 @@ def test_an_action_touches_only_what_its_dialog_showed(guarded, mq, case):
     assert changes(before, snapshot(mq)) == case.touched
 
 
+@on_both_stores
 def test_a_page_of_ticked_jobs_that_have_not_changed_is_retried_after_refreshes(tab, mq):
     mq.create_queue("work")
     for number in range(50):
@@ -716,6 +718,7 @@ def test_a_page_of_ticked_jobs_that_have_not_changed_is_retried_after_refreshes(
     ("address", "button"), [("#/jobs", "Retry 3 jobs"), ("#/queues/default", "Retry 3")]
 )
 @pytest.mark.parametrize("is_rerun", [False, True])
+@on_both_stores
 def test_a_child_that_is_ticked_with_its_parent_runs_once_more(chromium, address, button, is_rerun):
     app, runs = mqlite.App(retries=0), Counter()
 
@@ -761,6 +764,7 @@ def test_a_child_that_is_ticked_with_its_parent_runs_once_more(chromium, address
 
 @pytest.mark.filterwarnings("ignore:.*(an id of its own|a rerun has taken over)")
 @pytest.mark.parametrize("rerun_id", ["parent", "parent-1"])
+@on_both_stores
 def test_ticking_a_family_and_a_failed_rerun_retries_what_retry_matching_does(chromium, rerun_id):
     def retried_by(act):
         app = mqlite.App(retries=0)

@@ -1,9 +1,11 @@
 """Pausing a task, overriding a limit and updating jobs in the console."""
 
 import mqlite
+from console.conftest import on_both_stores
 from mqlite.requests.controls import ReportCost
 
 
+@on_both_stores
 def test_a_task_is_paused_and_a_limit_overridden(tab, mq):
     mq.create_queue("q")
     job = mq.enqueue("q", subject="<b>page")
@@ -51,6 +53,7 @@ def test_a_job_shows_its_estimate_and_its_report(tab, mq):
     tab.check_looks()
 
 
+@on_both_stores
 def test_a_quota_is_shown_overridden_and_kept_in_a_schedule(tab, mq):
     mq.create_queue("q")
     limit = mqlite.limit("llm", quota=100, per="1h", cost=61, share="a", share_concurrency=2)
@@ -80,6 +83,7 @@ def test_a_quota_is_shown_overridden_and_kept_in_a_schedule(tab, mq):
     assert (saved.limit_quota, saved.limit_cost, saved.limit_share_concurrency) == (100, 61, 2)
 
 
+@on_both_stores
 def test_the_dialog_shows_a_limit_and_reports_a_changed_period(tab, mq):
     mq.create_queue("q")
     mq.enqueue("q", limit=mqlite.limit("<i>llm", rate=500, quota=1000, per="1m"))
@@ -98,6 +102,7 @@ def test_the_dialog_shows_a_limit_and_reports_a_changed_period(tab, mq):
     tab.see("Currently 1 per 1 s, a quota of 1,000 per 1 s.")
 
 
+@on_both_stores
 def test_jobs_are_updated(tab, mq):
     mq.create_queue("q")
     mq.enqueue("q", json={"kwargs": {"a": 1}}, id="j")
@@ -118,6 +123,7 @@ def test_jobs_are_updated(tab, mq):
     assert (message.text, message.priority) == ('{"kwargs":{"a":9007199254740993}}', -5)
 
 
+@on_both_stores
 def test_a_paused_property_is_shown_and_resumed(tab, mq):
     mq.create_queue("q")
     job = mq.enqueue("q", subject="page", properties={"tenant": "<b>acme"})
@@ -137,6 +143,7 @@ def test_a_paused_property_is_shown_and_resumed(tab, mq):
     assert (mq.get_job(job).state, mq.list_paused_properties()) == ("queued", [])
 
 
+@on_both_stores
 def test_a_property_is_held_from_the_page_of_a_job(tab, mq):
     mq.create_queue("q")
     mq.enqueue("q", id="j", properties={"tenant": "acme"})

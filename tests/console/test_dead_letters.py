@@ -3,13 +3,14 @@
 import pytest
 
 import mqlite
+from console.conftest import on_both_stores
 from mqlite.clock import ManualClock
 from support.redrives import FailingAgain, add_dead_letters
 
 
 @pytest.fixture
-def mq():
-    with mqlite.open(":memory:", clock=ManualClock()) as queue:
+def mq(database):
+    with mqlite.open(database, clock=ManualClock()) as queue:
         yield queue
 
 
@@ -42,6 +43,7 @@ def open_redrive(tab):
 
 
 @pytest.mark.parametrize("stop_after", [None, 3])
+@on_both_stores
 def test_each_dead_letter_is_moved_once(tab, site, stop_after):
     site.stop_after = stop_after
     open_redrive(tab)
@@ -50,6 +52,7 @@ def test_each_dead_letter_is_moved_once(tab, site, stop_after):
     assert site.delivered == [*range(1, 26)]
 
 
+@on_both_stores
 def test_a_call_that_skips_messages_and_stops_early_is_not_repeated(tab, site, mq):
     site.stop_after = 3
     open_redrive(tab)
@@ -60,6 +63,7 @@ def test_a_call_that_skips_messages_and_stops_early_is_not_repeated(tab, site, m
     assert site.delivered == [*range(3, 12), *range(13, 26)]
 
 
+@on_both_stores
 def test_a_second_confirmation_continues_after_a_lost_response(tab, site):
     site.lose_response = True
     open_redrive(tab)
@@ -70,6 +74,7 @@ def test_a_second_confirmation_continues_after_a_lost_response(tab, site):
     assert site.delivered == [*range(1, 26)]
 
 
+@on_both_stores
 def test_a_short_page_is_not_the_last(tab, site):
     def shorten(route):
         body = route.request.post_data_json
@@ -82,6 +87,7 @@ def test_a_short_page_is_not_the_last(tab, site):
     assert site.delivered == [*range(1, 26)]
 
 
+@on_both_stores
 def test_a_purge_keeps_messages_that_become_old_enough_later(tab, site, mq):
     mq.clock.advance(7_200_000)
     young = add_dead_letters(mq, "q", 3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 import mqlite
+from console.conftest import on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 
@@ -57,6 +58,7 @@ def test_the_list_is_filtered_and_paged_by_its_url(tab: Tab, mq: Embedded) -> No
     tab.see("There is no such job")
 
 
+@on_both_stores
 def test_a_workflow_goes_on_until_it_is_canceled(tab: Tab, mq: Embedded) -> None:
     book(mq)
     mq.receive("books")[0].complete(result={"isbn": 2**53 + 1})
@@ -80,6 +82,7 @@ def test_a_workflow_goes_on_until_it_is_canceled(tab: Tab, mq: Embedded) -> None
     assert mq.get_job("text").error == "out of print"
 
 
+@on_both_stores
 def test_canceling_a_completed_job_is_reported_as_too_late(tab: Tab, mq: Embedded) -> None:
     book(mq)
     tab.go("#/jobs/fetch")
@@ -90,6 +93,7 @@ def test_canceling_a_completed_job_is_reported_as_too_late(tab: Tab, mq: Embedde
     expect(tab.page.locator("pre")).to_have_text("false")
 
 
+@on_both_stores
 def test_a_job_fails_and_is_retried_with_its_canceled_steps(tab: Tab, mq: Embedded) -> None:
     book(mq)
     mq.receive("books")[0].abandon(error="no answer", delay="1h")
@@ -115,6 +119,7 @@ def test_a_job_fails_and_is_retried_with_its_canceled_steps(tab: Tab, mq: Embedd
     assert mq.get_job("bind").state == "blocked"
 
 
+@on_both_stores
 def test_the_message_of_a_failed_job_is_called_failed_and_retried(tab: Tab, mq: Embedded) -> None:
     book(mq)
     [message] = mq.receive("books")
@@ -128,6 +133,7 @@ def test_the_message_of_a_failed_job_is_called_failed_and_retried(tab: Tab, mq: 
     assert mq.list_jobs(state="canceled") == []
 
 
+@on_both_stores
 def test_a_bulk_retry_says_what_stays_canceled_or_restores_it(tab: Tab, mq: Embedded) -> None:
     book(mq)
     mq.receive("books")[0].reject("Gone")

@@ -6,11 +6,12 @@ import pytest
 from playwright.sync_api import expect
 
 import mqlite
-from console.conftest import ADMINISTRATOR, MONITOR
+from console.conftest import ADMINISTRATOR, MONITOR, on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 
 
+@on_both_stores
 def test_a_key_is_made_used_and_revoked(guarded: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     guarded.go("#/keys")
@@ -39,6 +40,7 @@ def test_a_key_is_made_used_and_revoked(guarded: Tab, mq: Embedded) -> None:
     guarded.check_looks()
 
 
+@on_both_stores
 def test_a_key_for_named_queues_is_made_and_listed(guarded: Tab, mq: Embedded) -> None:
     guarded.go("#/keys")
     guarded.fill("Token", ADMINISTRATOR)

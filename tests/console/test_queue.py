@@ -6,7 +6,7 @@ import json
 
 from playwright.sync_api import Route, expect
 
-from console.conftest import MONITOR
+from console.conftest import MONITOR, on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.types.messages import OutMessage
@@ -19,6 +19,7 @@ def states(mq: Embedded, queue: str = "orders") -> dict[int, str]:
     return {message.seq_number: message.state for message in mq.peek(queue)}
 
 
+@on_both_stores
 def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x", subject=f"s{n}") for n in range(60)])
@@ -69,6 +70,7 @@ def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     tab.check_looks()
 
 
+@on_both_stores
 def test_a_received_message_can_be_settled(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x")] * 3)
@@ -96,6 +98,7 @@ def test_a_received_message_can_be_settled(tab: Tab, mq: Embedded) -> None:
     assert states(mq) == {2: "active", 3: "active"}
 
 
+@on_both_stores
 def test_a_received_message_can_be_renewed_released_and_rejected(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")
     mq.send("orders", b"x")
@@ -115,6 +118,7 @@ def test_a_received_message_can_be_renewed_released_and_rejected(tab: Tab, mq: E
     assert mq.peek("orders")[0].dead_letter_reason == "NoStock"
 
 
+@on_both_stores
 def test_a_message_is_canceled(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [b"x"] * 2)
@@ -125,6 +129,7 @@ def test_a_message_is_canceled(tab: Tab, mq: Embedded) -> None:
     assert states(mq) == {2: "active"}
 
 
+@on_both_stores
 def test_dead_letters_are_redriven_and_purged(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x")] * 9)
@@ -153,6 +158,7 @@ def test_dead_letters_are_redriven_and_purged(tab: Tab, mq: Embedded) -> None:
     assert set(states(mq).values()) == {"active"}
 
 
+@on_both_stores
 def test_a_queue_is_changed_and_deleted(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", dedup_window="1h", keep_leases=True)
     mq.send("orders", "x")
@@ -237,6 +243,7 @@ def test_a_double_click_receives_one_message(tab: Tab, mq: Embedded) -> None:
     assert (len(asked), mq.stats("orders").locked) == (1, 1)
 
 
+@on_both_stores
 def test_a_queue_is_resumed(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.pause_queue("orders")

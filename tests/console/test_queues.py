@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
-from console.conftest import MONITOR
+from console.conftest import MONITOR, on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 
 
+@on_both_stores
 def test_a_queue_is_made_with_its_settings(tab: Tab, mq: Embedded) -> None:
     tab.go("#/queues")
     tab.see("A queue must exist")
@@ -31,6 +32,7 @@ def test_a_queue_is_made_with_its_settings(tab: Tab, mq: Embedded) -> None:
     assert config.retry_max_delay_ms == 7_200_000
 
 
+@on_both_stores
 def test_chosen_queues_are_paused_and_found(tab: Tab, mq: Embedded) -> None:
     for name in ("orders", "emails", "exports"):
         mq.create_queue(name)

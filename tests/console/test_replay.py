@@ -2,10 +2,12 @@
 
 from playwright.sync_api import expect
 
+from console.conftest import on_both_stores
 from console.test_queue import HOSTILE
 from mqlite.requests.topics import DeclareSubscription
 
 
+@on_both_stores
 def test_a_history_is_kept_searched_and_replayed(tab, mq):
     mq.subscribe("orders", "billing", expr='subject != "other"')
     tab.go("#/topics/orders")
@@ -33,6 +35,7 @@ def test_a_history_is_kept_searched_and_replayed(tab, mq):
     assert [each.replayed for each in mq.peek("billing")] == [True, True]
 
 
+@on_both_stores
 def test_a_replay_is_canceled_with_a_button(tab, mq, monkeypatch):
     # Maintenance would finish this short replay before the click.
     monkeypatch.setattr("mqlite.engine.maintenance.sweeps.replays.finish_all", tuple)

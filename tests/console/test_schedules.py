@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
+from console.conftest import on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.requests.schedules import CreateSchedule
 from mqlite.types.schedules import RunJob, ScheduleConfig
 
 
+@on_both_stores
 def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("reports")
     tab.go("#/schedules")
@@ -50,6 +52,7 @@ def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
     assert mq.list_schedules() == []
 
 
+@on_both_stores
 def test_a_conflicting_edit_shows_what_has_changed(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("reports")
     mq.create_schedule("nightly", queue="reports", cron="0 3 * * *", body=b"\xff", reply_to="me")
@@ -67,6 +70,7 @@ def test_a_conflicting_edit_shows_what_has_changed(tab: Tab, mq: Embedded) -> No
     assert (saved.message.body, saved.message.reply_to) == (b"\xff", "me")
 
 
+@on_both_stores
 def test_a_schedule_is_resumed(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("reports")
     mq.create_schedule("nightly", queue="reports", cron="0 3 * * *", body="x")

@@ -8,6 +8,7 @@ import msgspec
 from playwright.sync_api import Locator, expect
 
 import mqlite
+from console.conftest import on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint, SaveStepErrors
@@ -25,6 +26,7 @@ def bar(tab: Tab, label: str) -> Locator:
     )
 
 
+@on_both_stores
 def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: Embedded) -> None:
     for queue in "orders", "labels":
         mq.create_queue(queue, lock_duration="1h")
@@ -68,6 +70,7 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     expect(tab.page.locator(".heading button")).to_have_text(["Send signal", "Cancel job"])
 
 
+@on_both_stores
 def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")
     mq.enqueue("orders", id="order", subject="fulfill")

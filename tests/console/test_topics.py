@@ -5,10 +5,12 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 import mqlite
+from console.conftest import on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 
 
+@on_both_stores
 def test_a_topic_is_made_filled_and_deleted(tab: Tab, mq: Embedded) -> None:
     tab.go("#/topics")
     tab.see("No topics yet")
@@ -93,6 +95,7 @@ def test_html_in_names_and_filters_is_shown_as_text(tab: Tab, mq: Embedded) -> N
     tab.check_looks()
 
 
+@on_both_stores
 def test_a_message_is_followed_to_each_subscription(tab: Tab, mq: Embedded) -> None:
     for name in ("billing", "mail", "audit"):
         mq.subscribe("events", name)
@@ -122,6 +125,7 @@ def test_a_message_is_followed_to_each_subscription(tab: Tab, mq: Embedded) -> N
     tab.see("There is no such topic")
 
 
+@on_both_stores
 def test_a_topic_is_paused_and_resumed(tab: Tab, mq: Embedded) -> None:
     mq.subscribe("orders", "billing")
     mq.send("orders", b"x")
@@ -154,6 +158,7 @@ def test_a_new_topic_is_refused_if_its_name_exists(tab: Tab, mq: Embedded) -> No
     tab.see("events exists already")
 
 
+@on_both_stores
 def test_a_redrive_says_what_the_filter_has_decided(tab, mq):
     mq.subscribe("sales", "review", expr="body_json.total > 100")
     for total in ("500", "5", "many"):

@@ -147,8 +147,7 @@ class BulkJobModel(ScheduledJobModel):
         self.restorable -= {*jobs}
 
     def _awaits_retry(self, job):
-        sleeps = job.parked_in and job.parked_in.due == job.due
-        return job.state == "scheduled" and job in self.retrying and not sleeps
+        return job.state == "scheduled" and job in self.retrying
 
     def _failed_children(self, parent):
         """The model's tasks never read a gather's outcome, so a resumed parent has yet to meet it."""

@@ -90,6 +90,8 @@ def _cause_of(error: BaseException) -> BaseException:
 
 
 def _type_name(error: BaseException) -> str:
+    if type(error) is Abandon:
+        return "mqlite.Retry"  # Of the class's two names, this one says what happens next.
     if type(error).__module__ in _REEXPORTED_MODULES:
         return f"mqlite.{type(error).__qualname__}"
     return error_type_name(error)

@@ -30,7 +30,7 @@ from mqlite.engine.state import (
     receipts,
     superseded,
 )
-from mqlite.engine.state.jobs import hidden_records, job_phases, waits
+from mqlite.engine.state.jobs import hidden_records, job_ending, job_phases, waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -68,9 +68,11 @@ RESTART_FATAL_GATHER: Final = Sql.write("""
      WHERE job_id = ? AND name = ? AND kind = 'gather' AND fatal = 1
 """)
 """Lets a job wait again for children that were retried after they had failed it."""
-SELECT_RATE_KEY: Final = Sql.no_lock(
-    "SELECT seq, limit_key FROM mqlite_jobs WHERE seq = ? AND per_ms > 0"
+COUNT_WAIT: Final = Sql.write(
+    "UPDATE mqlite_jobs SET waits = waits + 1 WHERE seq = ? RETURNING limit_key, per_ms"
 )
+MARK_RECOVERED: Final = Sql.write("UPDATE mqlite_messages SET has_recovered = 1 WHERE seq = ?")
+"""A job that reaches a wait has got past its last failure, so no action on failures may select it."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -168,14 +170,25 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
     wait = None
     if has_wait:
         wait = yield from _store_wait(job_id, request, now)
+        if ref.failure_count:
+            yield ExecuteMany(MARK_RECOVERED, [(seq,)])
+            yield ExecuteMany(job_ending.SET_ERROR, [("", json.dumps([seq]))])
     if wait is not None:
         yield from _park_job_and_message(queue, seq, wait.id, wait.due_at, now)
         yield from fifo.wake_after_leases(queue.id, [ref])
         if wait.may_close_cycle:
             yield from child_jobs.check_no_deadlock(job_id)
-    elif limit_key_by_seq := dict((yield Statement(SELECT_RATE_KEY, (seq,)))):
+    else:
+        yield from _requeue(queue, seq, token, now)
+    yield receipts.final_insert_statement(seq, request_digest, now)
+
+
+def _requeue(queue: Queue, seq: int, token: str, now: int) -> OperationSteps[None]:
+    """Returns a job that has nothing to wait for to its queue."""
+    [(limit_key, per_ms)] = yield Statement(COUNT_WAIT, (seq,))
+    if per_ms:
         # A released job would keep its slot, but this run has used up its share of the rate.
-        yield from job_limits.vacate_slots(limit_key_by_seq)
+        yield from job_limits.vacate_slots({seq: limit_key})
         yield _park_message_step(seq, "deferred", now)
         yield from job_phases.set_phases_of_due_jobs([seq])
         yield from superseded.cancel_if_superseded([seq])
@@ -183,7 +196,6 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
     else:
         yield ExecuteMany(CLEAR_TTL, [(seq,)])
         yield from lease_release.release(queue, [(seq, token)], now)
-    yield receipts.final_insert_statement(seq, request_digest, now)
 
 
 def _store_wait(

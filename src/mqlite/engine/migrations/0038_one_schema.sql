@@ -101,3 +101,21 @@ DROP INDEX mqlite_jobs_unindexed;
 UPDATE mqlite_queues SET max_counts = 'failures' WHERE max_counts = 'deliveries';
 
 ALTER TABLE mqlite_queues ADD COLUMN declarations TEXT;
+
+-- A job counts as failing only until it waits or snoozes. It has done so since its last failure if
+-- it is still parked, if its wait is the later of the two, or if its last run ended in a snooze.
+ALTER TABLE mqlite_jobs ADD COLUMN waits INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE mqlite_messages ADD COLUMN has_recovered INTEGER NOT NULL DEFAULT 0;
+UPDATE mqlite_messages SET has_recovered = 1
+ WHERE failure_count > 0 AND state <> 'dead_lettered' AND job_id <> '' AND (
+    (SELECT j.seq FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+      WHERE j.seq = mqlite_messages.seq
+        AND (j.phase = 'blocked' OR (mqlite_messages.state = 'scheduled' AND mqlite_messages.visible_at = c.due_at)
+             OR c.saved_at > (SELECT max(f.failed_at) FROM mqlite_failures AS f WHERE f.seq = j.seq AND f.rejected < 2))) IS NOT NULL
+    OR (SELECT f.rejected FROM mqlite_failures AS f WHERE f.seq = mqlite_messages.seq AND f.rejected IN (0, 1, 4)
+         ORDER BY f.id DESC LIMIT 1) = 4);
+UPDATE mqlite_jobs SET error = '' WHERE seq IN (
+    SELECT seq FROM mqlite_messages WHERE failure_count > 0 AND state <> 'dead_lettered' AND has_recovered = 1);
+DROP INDEX mqlite_messages_retrying;
+CREATE INDEX mqlite_messages_retrying ON mqlite_messages (queue_id, seq, failure_count, state, has_recovered)
+ WHERE failure_count > 0 AND state <> 'dead_lettered' AND has_recovered = 0;

@@ -29,6 +29,11 @@ from mqlite.types.activity import MAX_TASK_CHARS
 MAX_ERROR_CHARS: Final = 1_000
 _MAX_TYPE_CHARS: Final = 100
 
+IS_RETRYING_SQL: Final = (
+    "{m}failure_count > 0 AND {m}state <> 'dead_lettered' AND {m}has_recovered = 0"
+)
+"""The condition that a message has failed, and has not waited or snoozed since. It is that of the
+index `mqlite_messages_retrying`. Format it with the table's prefix, such as `m="m."`."""
 JOIN_LATEST_FAILURE: Final = f"""
     LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.{IS_COUNTED_FAILURE_SQL}
@@ -37,7 +42,7 @@ JOIN_LATEST_FAILURE: Final = f"""
 """Joins the latest recorded failure `f` of the message `m`. The history also records events that
 are not failures, such as snoozes and interruptions, and the join leaves these out."""
 CAUSE_COLUMNS: Final = f"""
-    m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,
+    m.state, {IS_RETRYING_SQL.format(m="m.")}, m.dead_lettered_at, m.dead_letter_reason,
     substr(m.dead_letter_description, 1, {MAX_ERROR_CHARS}), f.failed_at, f.rejected,
     substr(f.error, 1, {MAX_ERROR_CHARS}), f.error_type, f.location
 """
@@ -52,7 +57,7 @@ _WORD_WITH_DIGIT: Final = lazy_regex(r"\b[\w-]*\d[\w-]*")
 
 class _CauseRow(NamedTuple):
     state: str
-    failure_count: int
+    is_retrying: bool
     dead_lettered_at: int
     dead_letter_reason: str
     dead_letter_description: str | None
@@ -82,7 +87,7 @@ def cause_from_row(row: Row) -> FailureCause | None:
     letter nor retrying."""
     message = _CauseRow(*row)
     if message.state != "dead_lettered":
-        if not message.failure_count:
+        if not message.is_retrying:
             return None
         return _cause_from_latest_failure(message, failed_at_ms=message.failed_at or 0)
     # The message is a dead letter. Use its failure history in two cases:
@@ -126,6 +131,13 @@ def _cause_from_dead_letter_reason(message: _CauseRow) -> FailureCause:
         error=error[:MAX_ERROR_CHARS],
         failed_at_ms=message.dead_lettered_at,
     )
+
+
+def matches_error(sought: str, error: str, dead_letter_reason: str) -> bool:
+    """Whether a search by error finds a failure. A reason must start with the text, because
+    "delivery" or "exceeded" would otherwise select every message that has used up its attempts."""
+    sought = sought.casefold()
+    return sought in error.casefold() or dead_letter_reason.casefold().startswith(sought)
 
 
 def last_error_from_row(row: Row) -> tuple[str, int]:

@@ -25,6 +25,9 @@ export class RequestError extends Error {
 /** Describes a request, which can be sent or shown as a command: request("AdminService/PauseQueue", {name}). */
 export const request = (method, body = {}) => ({ method, body });
 
+/** Returns a random id of 32 hexadecimal digits. A dialog makes one, so that a second press creates no second copy. */
+export const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+
 /** Sends a request and returns the response, decoded by `parse`. Throws RequestError, or AbortError if
  * `signal` aborts it. */
 export function call({ method, body }, signal, parse) {

@@ -137,7 +137,7 @@ async function confirm(action, filter, noun) {
           h("input", { id: "restore", type: "checkbox", checked: state.restore, onchange: ({ target }) => update({ restore: target.checked }) }),
           h("small", "Otherwise they stay canceled, and failed children are not retried."),
         ),
-      action === "update" && h("label.field", h("span", "Priority (higher runs first)"), h("input", { name: "priority", type: "number", required: true, min: -1000, max: 1000, oninput: ({ target }) => (state.priority = Number(target.value)) })),
+      action === "update" && h("label.field", h("span", "Priority (higher runs first)"), h("input", { name: "priority", required: true, pattern: "-?(\\d{1,3}|1000)", title: "A whole number from -1000 to 1000", oninput: ({ target }) => (state.priority = Number(target.value)) })),
       action === "cancel" && h("label.field", h("span", "Reason"), h("input", { name: "reason", autocomplete: "off", oninput: ({ target }) => (state.reason = target.value) })),
       action === "delete" && h("label.field", h("span", "Type ", h("b", "delete"), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
       state.problem && notice("bad", state.problem),

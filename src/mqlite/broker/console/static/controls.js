@@ -5,7 +5,7 @@ import { parseExactly } from "./checkpoints.js";
 import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form, readJson } from "./form.js";
-import { count, duration, readDuration, time } from "./format.js";
+import { count, duration, readDuration, readNumber, time } from "./format.js";
 import { notice, notify, withWarning } from "./parts.js";
 
 export const loadPausedTasks = (page) => page.call("AdminService/ListPausedTasks").then(({ tasks }) => tasks);
@@ -68,7 +68,7 @@ export const resetLimit = (key) =>
 function optional(values, field, lowest) {
   if (!values[field].trim()) return undefined;
   const isDuration = field.endsWith("_ms");
-  const value = (isDuration ? readDuration : Number)(values[field]);
+  const value = (isDuration ? readDuration : readNumber)(values[field]);
   if (Number.isInteger(value) && value >= lowest) return value;
   throw Object.assign(new Error(isDuration ? "This must be a duration such as 30s or 1h." : `This must be a whole number, at least ${lowest}.`), { field });
 }

@@ -2,34 +2,30 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
-import { readDuration, writeDuration } from "./format.js";
+import { readDuration, readNumber, writeDuration } from "./format.js";
 import { redraw, refresh } from "./page.js";
 import { copies, notice, notify } from "./parts.js";
+
+function finite(number, expected) {
+  if (!Number.isFinite(number)) throw new Error(`This must be ${expected}.`);
+  return number;
+}
 
 // For each kind of field, how to write a value into its element and read it back. `read` throws on invalid
 // input.
 const KINDS = {
   text: { read: ({ value }) => value },
-  number: {
-    attributes: { inputmode: "decimal" },
-    read({ value }) {
-      if (value.trim() === "" || Number.isNaN(Number(value))) throw new Error("This must be a number.");
-      return Number(value);
-    },
-  },
+  number: { attributes: { inputmode: "decimal" }, read: ({ value }) => finite(readNumber(value), "a whole number without separators") },
+  decimal: { attributes: { inputmode: "decimal" }, read: ({ value }) => finite(readNumber(value, true), "a number such as 2 or 0.5") },
   duration: {
     write: (ms) => (ms < 0 ? String(ms) : writeDuration(ms)),
-    read({ value }) {
-      if (value.trim() === "-1") return -1;
-      const ms = readDuration(value);
-      if (Number.isNaN(ms)) throw new Error("This must be a duration such as 30s, 1h30m or 7d.");
-      return ms;
-    },
+    read: ({ value }) => (value.trim() === "-1" ? -1 : finite(readDuration(value), "a duration such as 30s, 1h30m or 7d")),
   },
   time: {
     attributes: { type: "datetime-local", step: 1 },
     write: (ms) => (ms ? new Date(ms - new Date(ms).getTimezoneOffset() * 60000).toISOString().slice(0, 19) : ""),
-    read: ({ value }) => (value ? new Date(value).getTime() : 0),
+    // A browser reports a half-filled field as empty.
+    read: ({ value, validity }) => (value || validity.badInput ? finite(new Date(value).getTime(), "a complete date and time, or empty") : 0),
   },
   check: { attributes: { type: "checkbox" }, read: ({ checked }) => checked },
   choice: { read: ({ value }) => value },
@@ -63,9 +59,10 @@ function control(field, part) {
 
 function read(element, fields) {
   const values = {};
-  for (const { name, kind = "text" } of fields) {
+  for (const { name, kind = "text", positive } of fields) {
     try {
       values[name] = KINDS[kind].read(element.elements[name]);
+      if (positive && values[name] <= 0) throw new Error("This must be more than 0.");
     } catch (problem) {
       throw Object.assign(problem, { field: name });
     }
@@ -103,8 +100,8 @@ let forms = 0;
  * Renders a form that sends a request to the broker. `part` holds its state between redraws, as in
  * page.part("send").
  *
- * - fields: a list of {name, label, kind, value, hint, options, half, more, attributes}; null and false are
- *   skipped. `kind` is text, number, duration (ms), time (epoch ms), check, choice (from `options`) or area.
+ * - fields: a list of {name, label, kind, value, hint, options, half, more, positive, attributes}; null and false are
+ *   skipped. `kind` is text, number, decimal, duration (ms), time (epoch ms), check, choice (from `options`) or area.
  *   A `half` field takes half a row, and `more` fields are collapsed at the bottom.
  * - check(values, edited): throws to prevent the request. `edited` has the values that differ from their
  *   field's `value`.

@@ -86,12 +86,21 @@ export function duration(ms) {
   return `${Math.floor(ms / large[0])} ${large[1]}${rest ? ` ${rest} ${small[1]}` : ""}`;
 }
 
+// In many countries, 10.000 means ten thousand.
+const THOUSANDS = /\.000(?!\d)/;
+
+/** Parses a plain whole number, or with `fraction` any finite one. Returns NaN if it is invalid or ambiguous. */
+export function readNumber(text, fraction = false) {
+  const shape = fraction ? /^[+-]?\d*\.?\d+(e-\d+)?$/ : /^[+-]?\d+$/;
+  return shape.test(text.trim()) && !THOUSANDS.test(text) && Number.isFinite(Number(text)) ? Number(text) : NaN;
+}
+
 /** Parses a duration in the command line's syntax, such as 500ms, 1h30m or 7d. Returns NaN if it is invalid.
  * A plain 0 needs no unit. */
 export function readDuration(text) {
   const trimmed = text.trim();
   if (trimmed === "0") return 0;
-  if (!/^(\d+(\.\d+)?(ms|[smhdw]))+$/.test(trimmed)) return NaN;
+  if (!/^(\d+(\.\d+)?(ms|[smhdw]))+$/.test(trimmed) || THOUSANDS.test(trimmed)) return NaN;
   const parts = trimmed.matchAll(/(\d+(?:\.\d+)?)(ms|[smhdw])/g);
   return Math.round([...parts].reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0));
 }

@@ -61,6 +61,16 @@ export class Page {
     redraw();
   }
 
+  /** Goes back a page if a later page of a list has lost its last rows. `name` is the query's cursor, and `next` its
+   * value for the following page. */
+  leaveIfEmptied(name, rows, next) {
+    const previous = this.part("previous pages"), filled = this.part("filled pages");
+    const here = this.href({}), cursor = this.query[name];
+    if (next) previous[this.href({ [name]: next })] = cursor;
+    if (cursor && filled[here] && !rows.length && !next) location.replace(this.href({ [name]: previous[here] }));
+    filled[here] = rows.length > 0;
+  }
+
   /** Reloads the data now, and then periodically. */
   async refresh() {
     this.stop();

@@ -1,14 +1,15 @@
 // Running a finished job again: from the start, from one of its steps, or from where it was canceled.
 
-import { call, request } from "./api.js";
+import { call, newId, request } from "./api.js";
 import { parseExactly } from "./checkpoints.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { debounced, form, readJson } from "./form.js";
+import { debounced, form, formError, readJson } from "./form.js";
 import { count } from "./format.js";
 import { jobLink } from "./jobs.js";
 import { href, redraw } from "./page.js";
 import { notice } from "./parts.js";
+import { cancelingPredecessor } from "./texts.js";
 
 const NO_STEPS = { from_step: [], keep: [] };
 const STEPS_FRESH_MS = 60000;
@@ -33,14 +34,16 @@ export const rerunButton = (data, step) =>
 
 export const rerunAs = ({ reruns }) => reruns && ["This job was rerun as ", jobLink(reruns.at(-1)), reruns.length > 1 ? `, and ${count(reruns.length - 1)} more. ` : ". "];
 
-export function rerun({ job, rerunSteps, saved }, step) {
+export function rerun({ job, rerunSteps, saved, workflow }, step) {
+  const new_id = newId().replace(/(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+  const hasCanceledOthers = workflow.some((each) => each.state === "canceled" && cancelingPredecessor(each)?.id === job.id);
   const hasChildren = saved.next_after || saved.steps?.some(({ kind }) => kind === "gather");
   const canResume = job.state === "canceled" && rerunSteps.keep.length > 0;
   const keepable = new Set(rerunSteps.keep);
   const first = JSON.stringify(canResume && !step ? { resume: true } : { from_step: step });
   const starts = [canResume && [{ resume: true }, "Where it was canceled"], [{}, "The start"], ...rerunSteps.from_step.map((name) => [{ from_step: name }, name])];
   const options = starts.filter(Boolean).map(([fields, label]) => [JSON.stringify(fields), label]);
-  const state = { keep: new Set(), offered: [] };
+  const state = { keep: new Set(), offered: [], reruns: job.reruns };
 
   const body = ({ from_step: start = "{}", kwargs = "" }) => {
     if (kwargs.trim()) readJson(kwargs, "kwargs");
@@ -92,27 +95,34 @@ export function rerun({ job, rerunSteps, saved }, step) {
 
   preview({ from_step: first });
   return dialog("Rerun this job", ({ part, close }) => [
-    h("p.lede", rerunAs(job), "A new job is enqueued, and this one stays as it is. Whatever runs again has its effects again."),
+    h("p.lede", rerunAs(state), "A new job is enqueued, and this one stays as it is. Whatever runs again has its effects again."),
     rerunSteps.can_continue && notice("info", "To continue this job with its id and its completed child jobs, use Retry instead."),
+    hasCanceledOthers && notice("warn", `The jobs after this one stay canceled, and do not follow the rerun.${job.state === "failed" ? " To restore them, use Retry instead." : ""}`),
     form(part("rerun"), {
       fields: [
         options.length > 1 && { name: "from_step", label: "From", kind: "choice", options, value: first, hint: "The new job keeps what was saved before this step.", attributes: { onchange: chooseStep } },
         { name: "kwargs", label: "Arguments to replace", kind: "area", hint: 'JSON, such as {"language": "de"}, or empty.', attributes: { rows: 3, oninput: debounced(part("preview"), preview) }, extra: outcome(part("rerun")) },
       ],
-      // A quick user can submit before the preview of the last change has arrived.
       async check(values) {
+        const { reruns } = await call(request("QueueService/GetJob", { id: job.id }));
+        if (reruns?.includes(new_id)) return; // An earlier press has succeeded, and the request returns its job.
+        if (reruns && reruns.at(-1) !== state.reruns?.at(-1)) {
+          state.reruns = reruns;
+          throw formError("Nothing was enqueued, because the job was rerun meanwhile. Confirm again to rerun it once more.");
+        }
+        // A quick user can submit before the preview of the last change has arrived.
         const seen = new Set(state.plan?.repeated);
         const { plan, problem } = await preview(values);
         if (problem) throw problem;
         if (plan && completed(plan).some((name) => !seen.has(name))) throw new Error("Check the steps that run again, and then confirm once more.");
       },
-      request: (values) => request("AdminService/RerunJob", body(values)),
+      request: (values) => request("AdminService/RerunJob", { ...body(values), new_id }),
       submit: "Rerun",
       cancel: () => close(),
       done(created) {
         close();
         location.hash = href("jobs", created.id); // That page shows any warning.
-        return "Rerun enqueued";
+        return created.duplicate ? "The first attempt had already enqueued this rerun" : "Rerun enqueued";
       },
     }),
   ]);

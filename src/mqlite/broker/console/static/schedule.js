@@ -13,7 +13,7 @@ const OVERLAPS = [["skip", "Skip this run"], ["queue", "Wait for it"], ["allow",
 const ZONES = Intl.supportedValuesOf("timeZone");
 
 /** Opens the dialog for a new schedule. `queue` optionally presets its target. */
-export const createSchedule = (queue) => edit("New schedule", { queue, cron: "0 * * * *", message: {} });
+export const createSchedule = (queue) => edit("New schedule", { queue, cron: "0 * * * *", clock_change: "once", message: {} });
 export const editSchedule = (schedule) => edit(`Edit ${schedule.name}`, schedule);
 
 /** Returns the current state of a listed schedule. Throws if it was deleted or renamed, because requests find a
@@ -30,7 +30,7 @@ function edit(title, present) {
   const known = { schedule: present, edited: {} };
   const trial = {};
   runTrial(trial, present);
-  const oninput = debounced(trial, (values) => runTrial(trial, values));
+  const oninput = debounced(trial, (values) => runTrial(trial, { ...known.schedule, ...values }));
   const fieldsOf = ({ id, name, queue, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy }) => [
     { name: "name", label: "Name", value: name, half: !id },
     !id && { name: "queue", label: "Queue or topic", value: queue, half: true },
@@ -78,9 +78,9 @@ function edit(title, present) {
   });
 }
 
-async function runTrial(trial, { cron, timezone }) {
+async function runTrial(trial, { cron, timezone, clock_change }) {
   const attempt = (trial.latest = {});
-  const response = await call(request("AdminService/NextRuns", { cron, timezone, limit: 3 })).catch(({ message }) => ({ message }));
+  const response = await call(request("AdminService/NextRuns", { cron, timezone, clock_change, limit: 3 })).catch(({ message }) => ({ message }));
   if (trial.latest !== attempt) return; // a newer test has started
   Object.assign(trial, { response, timezone });
   redraw();

@@ -1,11 +1,12 @@
 // The dialog that sends a message, and the form fields for a message's content.
 
-import { request } from "./api.js";
+import { call, request } from "./api.js";
 import { bodyOf, indented, textOf } from "./body.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form, readJson } from "./form.js";
-import { notice } from "./parts.js";
+import { notice, notify } from "./parts.js";
+import { queueInfo } from "./settings.js";
 
 const JSON_TYPE = "application/json";
 const AS_TEXT = { label: "Send as text", values: { content_type: "text/plain" } };
@@ -53,6 +54,8 @@ export function readContent(values, message = {}) {
 /** Returns a copy of an object without its empty values. */
 export const filled = (values) => Object.fromEntries(Object.entries(values).filter(([, value]) => value));
 
+const peekNumber = async (queue, fields) => (await call(request("QueueService/Peek", { queue, max: 1, body_bytes: 1, ...fields }))).messages[0]?.seq_number ?? 0;
+
 /** Opens the dialog that sends a message. If `message` is given, the form starts as a copy of it. */
 export const sendTo = (queue, message) =>
   dialog(`Send to ${queue}`, ({ part, close }) => [
@@ -64,6 +67,10 @@ export const sendTo = (queue, message) =>
         { name: "ttl_ms", label: "Time to live", kind: "duration", value: 0, half: true, hint: "0: the queue's setting" },
         { name: "message_id", label: "Message id", more: true },
       ],
+      // The response to a duplicate has the original's number, and looks like any other.
+      async check() {
+        part("dedup").newest = (await queueInfo(queue)).dedup_window_ms > 0 && (await peekNumber(queue, { newest_first: true }));
+      },
       request: ({ due, ttl_ms, message_id, ...content }) =>
         request("QueueService/Send", {
           queue,
@@ -71,9 +78,11 @@ export const sendTo = (queue, message) =>
           ...filled({ scheduled_enqueue_time_ms: due, ttl_ms }),
         }),
       submit: "Send",
-      done({ seq_numbers: [number] }) {
+      async done({ seq_numbers: [number] }) {
+        const { newest } = part("dedup");
         close(number);
-        return `Sent as message ${number}`;
+        if (newest === false || (number > newest && (await peekNumber(queue, { from_seq: number }).catch(() => 0)) === number)) return `Sent as message ${number}`;
+        notify(number <= newest ? `Dropped as a duplicate of message ${number}` : `Message ${number} has already left the queue. Yours was that one, or was dropped as its duplicate`, "warn");
       },
       cancel: () => close(),
     }),

@@ -10,8 +10,8 @@ import { counted } from "./format.js";
 import { outcomeOfRetry } from "./jobs.js";
 
 const MAX_NAMED = 5;
-// The last field is that of a message, and the two before it are those of a job.
-const COMPARED = ["seq_number", "state", "attempts", "finished_at_ms", "dead_lettered_at_ms"];
+// The last field is that of a message, and the three before it are those of a job.
+const COMPARED = ["seq_number", "state", "attempts", "waits", "finished_at_ms", "dead_lettered_at_ms"];
 const RERUN = "a rerun has made unnecessary. A job's own page can still retry it";
 
 const isSame = (one, other) => COMPARED.every((name) => one[name] === other[name]);
@@ -64,7 +64,7 @@ export const jobOfLetter = (queue, letter) => ({ id: letter.job_id, seq_number: 
 async function isUnchanged(job, stored) {
   if (!job.letter) return isSame(job, stored);
   // A job usually fails at the time of its dead letter, and then the letter need not be read.
-  return isSame({ ...job, attempts: stored.attempts, finished_at_ms: job.letter.dead_lettered_at_ms }, stored) || (await unchanged(job.queue, [job.letter])).length > 0;
+  return isSame({ ...job, attempts: stored.attempts, waits: stored.waits, finished_at_ms: job.letter.dead_lettered_at_ms }, stored) || (await unchanged(job.queue, [job.letter])).length > 0;
 }
 
 const isUnsuccessful = ({ state }) => state === "failed" || state === "canceled";

@@ -1,9 +1,9 @@
 // The page for access keys, newest first.
 
-import { request } from "../api.js";
+import { newId, request } from "../api.js";
 import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { form } from "../form.js";
+import { form, formError } from "../form.js";
 import { now, time } from "../format.js";
 import { badge, card, copyable, empty, heading } from "../parts.js";
 import { table } from "../table.js";
@@ -17,7 +17,7 @@ export const keys = {
   view(page) {
     const { keys: found, next_after_id: older } = page.data;
     return [
-      heading("Access keys", h("button.changes.primary", { type: "button", onclick: create }, "New key")),
+      heading("Access keys", h("button.changes.primary", { type: "button", onclick: () => create(newId()) }, "New key")),
       card(
         "",
         table(page, {
@@ -74,13 +74,11 @@ const PERMISSIONS = [
   ["manage", "Full access"],
 ];
 
-const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
-
 // Only an empty field means "no limit". Blank lines alone become an empty list, which the broker refuses.
 const limitTo = (text) => (text ? { queues: text.split("\n").map((line) => line.trim()).filter(Boolean) } : {});
 
 /** Opens the dialog that creates a key. Its token is kept only until the dialog closes. */
-const create = () =>
+const create = (id) =>
   dialog("New access key", (self) => {
     const made = self.part("made");
     self.stays = Boolean(made.token); // the token cannot be shown again, so ignore Escape
@@ -93,9 +91,10 @@ const create = () =>
         { name: "queues", label: "Queues", kind: "area", attributes: { rows: 2 }, hint: "One queue, topic or prefix* per line; the key then handles only their messages. Empty: no limit" },
       ],
       request: ({ permissions, queues, ...values }) =>
-        request("AuthService/CreateKey", { id: newId(), permissions: permissions.split(","), ...values, ...limitTo(queues) }),
+        request("AuthService/CreateKey", { id, permissions: permissions.split(","), ...values, ...limitTo(queues) }),
       submit: "Create key",
       done: ({ key, token }) => void Object.assign(made, { name: key.name, token }),
+      explain: (problem) => (problem.code === "key_conflict" ? formError("The first attempt has created this key, but its token was lost with the response. Revoke that key, and create another.") : problem),
       cancel: () => self.close(),
     });
   });

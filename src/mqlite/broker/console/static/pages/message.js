@@ -5,7 +5,7 @@ import { timeline } from "../attempts.js";
 import { body, labels } from "../content.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
-import { jobLink, markRetries } from "../jobs.js";
+import { jobLink } from "../jobs.js";
 import { lookUp, messageActions, messageBadge, why } from "../messages.js";
 import { href } from "../page.js";
 import { card, empty, facts, heading } from "../parts.js";
@@ -16,11 +16,7 @@ export const message = {
   path: "queues/:queue/:number",
   title: ({ params }) => `Message ${params.number}`,
   needs: "manage",
-  async load(page) {
-    const found = await lookUp(page, page.params.queue, Number(page.params.number));
-    if (found.message) await markRetries(page, [found.message]);
-    return found;
-  },
+  load: (page) => lookUp(page, page.params.queue, Number(page.params.number)),
   view(page) {
     const { queue, number } = page.params;
     const { message, attempts } = page.data;

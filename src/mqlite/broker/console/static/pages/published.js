@@ -13,6 +13,8 @@ import { publish } from "../publish.js";
 import { table } from "../table.js";
 
 const MAX_EXPLAINED = 20;
+const FILTERED = { state: "filtered", reason: "its current filter does not match" };
+const UNKNOWN = { state: "unknown", reason: "it has finished the message without retaining it, or never got it" };
 
 export const published = {
   path: "topics/:topic/messages/:id",
@@ -31,11 +33,12 @@ export const published = {
     const deliveries = status.deliveries.map((each) => ({ ...each, queue: queueOf(each.subscription) }));
     const troubled = deliveries.filter((each) => each.failure_count).slice(0, MAX_EXPLAINED);
     const responses = await Promise.all(troubled.map(({ queue, seq_number }) => loadAttempts(page, { queue, seq_number })));
-    return { ...status, deliveries, explained: troubled.map((each, at) => ({ ...each, attempts: responses[at] })) };
+    const others = subscriptions.filter((each) => each.topic === topic && !deliveries.some(({ queue }) => queue === each.name));
+    return { ...status, deliveries, absent: await explainAbsent(page, status, others), explained: troubled.map((each, at) => ({ ...each, attempts: responses[at] })) };
   },
   view(page) {
     const { topic, id } = page.params;
-    const { message, deliveries, explained } = page.data;
+    const { message, deliveries, absent, explained } = page.data;
     if (!deliveries) {
       const back = h("a.button", { href: href("topics", topic) }, topic);
       const why = "No filter matched it, or it has finished and was not retained.";
@@ -51,9 +54,9 @@ export const published = {
       card(
         "Subscriptions",
         table(page, {
-          rows: deliveries,
-          key: ({ seq_number }) => seq_number,
-          filter: deliveries.length > 8 && "Find by name or state",
+          rows: [...deliveries, ...absent],
+          key: ({ seq_number, queue }) => seq_number ?? `of ${queue}`,
+          filter: deliveries.length + absent.length > 8 && "Find by name or state",
           label: "Subscriptions",
           columns: COLUMNS,
         }),
@@ -65,6 +68,15 @@ export const published = {
   },
 };
 
+/** Returns a row for each of these subscriptions, which hold no copy of the message. Each filter is tested once. */
+async function explainAbsent(page, { message, published_at_ms, scheduled_at_ms }, subscriptions) {
+  const matches = (page.part("filters").matches ??= new Map());
+  const sample = { ...message, enqueued_at_ms: published_at_ms, visible_at_ms: scheduled_at_ms };
+  const untested = [...new Set(subscriptions.map(({ expr }) => expr))].filter((expr) => expr && !matches.has(expr)).slice(0, MAX_EXPLAINED);
+  await Promise.all(untested.map(async (expr) => matches.set(expr, (await page.call("AdminService/TestFilter", { expr, message: sample })).matched ?? false)));
+  return subscriptions.map(({ name, expr }) => ({ subscription: name, queue: name, ...(matches.get(expr) === false ? FILTERED : UNKNOWN) }));
+}
+
 function unlessUnknown(problem) {
   if (problem.status !== 404) throw problem;
   return null;
@@ -72,12 +84,12 @@ function unlessUnknown(problem) {
 
 const isOpen = ({ state }) => !["completed", "canceled", "dead_lettered"].includes(state);
 
-const delivery = ({ queue, subscription, seq_number }) => h("a", { href: href("queues", queue, seq_number) }, subscription);
+const delivery = ({ queue, subscription, seq_number }) => h("a", { href: seq_number ? href("queues", queue, seq_number) : href("queues", queue) }, subscription);
 
 const COLUMNS = [
   { name: "subscription", label: "Subscription", value: ({ subscription }) => subscription, cell: delivery },
   { name: "state", label: "State", value: ({ state }) => state, cell: ({ state, reason }) => [badge(state), " ", reason && h("small", reason)] },
-  { name: "failures", label: "Failures", number: true, value: ({ failure_count: number = 0 }) => number },
+  { name: "failures", label: "Failures", number: true, value: ({ failure_count: number = 0 }) => number, cell: ({ seq_number, failure_count }) => (seq_number ? count(failure_count ?? 0) : "–") },
   { name: "since", label: "Done", number: true, wide: true, value: (each) => each.finished_at_ms ?? 0, cell: (each) => (each.finished_at_ms ? time(each.finished_at_ms) : "–") },
   { name: "deeds", label: "Change", plain: true, cell: (each) => h("div.actions", messageActions(each.queue, [each])) },
 ];
