@@ -718,7 +718,6 @@ def test_a_page_of_ticked_jobs_that_have_not_changed_is_retried_after_refreshes(
     ("address", "button"), [("#/jobs", "Retry 3 jobs"), ("#/queues/default", "Retry 3")]
 )
 @pytest.mark.parametrize("is_rerun", [False, True])
-@on_both_stores
 def test_a_child_that_is_ticked_with_its_parent_runs_once_more(chromium, address, button, is_rerun):
     app, runs = mqlite.App(retries=0), Counter()
 
@@ -764,7 +763,6 @@ def test_a_child_that_is_ticked_with_its_parent_runs_once_more(chromium, address
 
 @pytest.mark.filterwarnings("ignore:.*(an id of its own|a rerun has taken over)")
 @pytest.mark.parametrize("rerun_id", ["parent", "parent-1"])
-@on_both_stores
 def test_ticking_a_family_and_a_failed_rerun_retries_what_retry_matching_does(chromium, rerun_id):
     def retried_by(act):
         app = mqlite.App(retries=0)

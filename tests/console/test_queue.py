@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from playwright.sync_api import Route, expect
 
+import mqlite
 from console.conftest import MONITOR, on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.types.messages import OutMessage
 from support.patience import eventually
+from support.redrives import fail_all
 
 HOSTILE = "\u202e<img src=x onerror=alert(1)>\u2066'\"&amp;${alert(2)}" + "W" * 300
 
@@ -270,3 +273,26 @@ def test_a_button_whose_dialog_cannot_be_filled_says_why(tab: Tab, mq: Embedded)
     tab.page.route("**/ListQueues", lambda route: route.abort())
     tab.click("Settings")
     tab.see("cannot be reached")
+
+
+@pytest.mark.parametrize(
+    ("address", "button"),
+    [("#/queues/orders?state=dead_lettered", "Purge"), ("#/jobs?state=failed", "Delete 1 job")],
+)
+def test_an_emptied_page_gives_way_to_the_previous_one(tab, mq, address, button) -> None:
+    mq.create_queue("orders")
+    mq.enqueue_batch(mqlite.job("orders") for _ in range(101))
+    fail_all(mq, "orders")
+    tab.go(address)
+    rows = tab.page.locator("div.table tbody tr")
+    first = rows.first.get_by_role("checkbox").get_attribute("aria-label")
+    tab.click("Next page")
+    expect(tab.page.get_by_label(first, exact=True)).to_have_count(0)
+    second_page = tab.page.url
+    tab.click("Next page")
+    expect(rows).to_have_count(1)
+    tab.page.get_by_label("Choose all").check()
+    tab.click(button)
+    tab.answer(button)
+    expect(rows).to_have_count(50)
+    assert tab.page.url == second_page

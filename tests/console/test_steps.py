@@ -135,3 +135,33 @@ def test_a_job_that_sleeps_after_a_failed_attempt_awaits_no_retry(tab: Tab, mq: 
     assert checks == []
     tab.page.get_by_label("Choose all").check()
     expect(tab.page.get_by_role("button", name="Retry 1 job")).to_be_visible()
+
+
+@on_both_stores
+def test_a_ticked_job_that_has_waited_again_is_not_deleted(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    for id_ in "moves", "stays":
+        mq.enqueue("orders", id=id_)
+        mq.do(Park(**held(mq), kind="wait", name="first"))
+    tab.go("#/jobs")
+    tab.page.get_by_label("Choose all").check()
+    mq.signal_job("moves", "first")
+    mq.do(Park(**held(mq), kind="wait", name="second"))
+    tab.click("Delete 2 jobs")
+    tab.answer("Delete 2 jobs")
+    tab.see("1 of 2 deleted")
+    assert [job.id for job in mq.list_jobs()] == ["moves"]
+
+
+def test_a_retry_without_an_error_and_a_signal_after_a_cancel(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    mq.enqueue("orders", id="order")
+    mq.do(Park(**held(mq), kind="sleep", name="pause"))
+    mq.receive("orders")[0].abandon(delay="1h")
+    tab.go("#/jobs/order")
+    tab.see("will be retried")
+    tab.click("Send signal")
+    tab.fill("Name", "approved")
+    mq.cancel_job("order")
+    tab.answer("Send")
+    tab.see("Too late: it was canceled")

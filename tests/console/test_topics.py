@@ -171,3 +171,20 @@ def test_a_redrive_says_what_the_filter_has_decided(tab, mq):
     tab.click("Redrive 3")
     tab.see("1 deleted because the filter rejects them, 1 kept because the filter still fails")
     assert [each.state for each in mq.peek("review")] == ["active", "dead_lettered"]
+
+
+def test_a_message_names_the_subscriptions_without_a_copy(tab: Tab, mq: Embedded) -> None:
+    mq.create_topic("events", retain="1d")
+    for name, expr in ("open", ""), ("done", 'subject != ""'), ("refunds", 'subject == "refund"'):
+        mq.subscribe("events", name, expr=expr)
+    published = mq.publish("events", "x", subject="order.placed.in.the.shop")
+    mq.receive("done")[0].complete()
+    tab.go(f"#/topics/events/messages/{published.message_id}")
+    for name, state in ("open", "queued"), ("done", "unknown"), ("refunds", "filtered"):
+        expect(tab.page.get_by_role("row").filter(has_text=name)).to_contain_text(state)
+    tab.check_looks()
+
+    tab.page.set_viewport_size({"width": 1280, "height": 800})
+    tab.go("#/topics/events?events=true")
+    expect(tab.page.get_by_label("Search the history")).to_have_value("true")
+    assert tab.see("order.placed").evaluate("(each) => each.scrollWidth === each.clientWidth")

@@ -185,6 +185,9 @@ class BulkJobModel(ScheduledJobModel):
         self.retrying.add(job)
         super()._retry(job, delay_ms)
 
+    def _parked(self, job):
+        self.retrying.discard(job)
+
     def _revive(self, job, queue):
         self.retrying.discard(job)
         super()._revive(job, queue)

@@ -80,6 +80,7 @@ class WaitingJobModel(JobModel):
         wait = job.waits.setdefault(key, wait)
         job.attempts -= 1
         self._started(job)
+        self._parked(job)
         if self._is_over(job, wait) or 0 < wait.due <= now:
             self._end_attempt(job)
             job.state = "ready"
@@ -111,6 +112,9 @@ class WaitingJobModel(JobModel):
 
     def _some_children(self, parent: Expected) -> list[OutJob]:
         return self._some_jobs(parent.queue)[:2]
+
+    def _parked(self, job: Expected) -> None:
+        """Lets a subclass note that the job has reached a wait."""
 
     def _started(self, job: Expected) -> None:
         job.has_steps, job.expires, job.given = True, 0, replace(job.given, ttl_ms=0)

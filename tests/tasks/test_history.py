@@ -26,13 +26,14 @@ def test_starts_that_do_not_count_are_listed_but_are_no_failures(app):
         if end := ends.pop(0):
             raise end
 
-    job = poll.enqueue()
+    job, groups = poll.enqueue(), []
     for _ in range(3):
         testing.work(app)
+        groups.append([group.error_type for group in app.mq.failure_groups(fresh=True)])
         testing.later(app, "1s" if len(ends) == 1 else "5s")
     seq = app.mq.get_job(job.id).seq_number
     assert [each.error for each in app.mq.failures("default", seq)] == ["ValueError: no good"]
-    assert [group.error_type for group in app.mq.failure_groups(fresh=True)] == ["ValueError"]
+    assert groups == [[], ["ValueError"], []]
     testing.work(app)
     assert history(app, job) == [(1, "snoozed"), (1, "failed"), (2, "snoozed"), (2, "completed")]
     earlier = app.mq.do(ListAttempts(id=job.id))
@@ -89,3 +90,14 @@ def test_an_expired_lease_is_not_counted_against_the_attempts_of_the_queue() -> 
             assert [each.max_attempts for each in mq.attempts(job.id)] == [0]
             testing.work(app)
             assert [each.max_attempts for each in mq.attempts(job.id)] == [3, 3]
+
+
+def test_a_requested_retry_is_named_as_such(app):
+    @app.task
+    def poll() -> None:
+        raise mqlite.Retry("1h")
+
+    job = poll.enqueue()
+    testing.work(app)
+    assert app.mq.get_job(job.id).awaits_retry
+    assert [group.error_type for group in app.mq.failure_groups(fresh=True)] == ["mqlite.Retry"]
