@@ -49,9 +49,11 @@ def mq(database: str) -> Iterator[Embedded]:
 
 
 @pytest.fixture
-def tab(chromium: Browser, mq: Embedded) -> Iterator[Tab]:
+def tab(chromium: Browser, mq: Embedded, database: str) -> Iterator[Tab]:
     """A console where no token is asked for."""
     with serving(mq, tokens="off") as url, Tab.opened(chromium, url) as tab:
+        if database != ":memory:":
+            tab.looks = ()  # Checking them is slow, and they do not depend on the store.
         yield tab
 
 

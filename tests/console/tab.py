@@ -26,6 +26,7 @@ class Tab:
         self.page = page
         self.url = url
         self.complaints: list[str] = []
+        self.looks = LOOKS
         page.set_default_timeout(PATIENCE_S * 1000)
         page.on("console", self._said)
         page.on("pageerror", lambda error: self.complaints.append(str(error)))
@@ -85,7 +86,7 @@ class Tab:
 
     def check_looks(self) -> None:
         """What is open now is accessible, and fits, in both themes and widths."""
-        for theme, width in LOOKS:
+        for theme, width in self.looks:
             self.page.emulate_media(color_scheme=theme, reduced_motion="reduce")  # type: ignore[arg-type]
             self.page.set_viewport_size({"width": width, "height": 800})
             assert self.page.evaluate("document.documentElement.scrollWidth") <= width
