@@ -175,12 +175,12 @@ def test_a_redrive_says_what_the_filter_has_decided(tab, mq):
 
 def test_a_message_names_the_subscriptions_without_a_copy(tab: Tab, mq: Embedded) -> None:
     mq.create_topic("events", retain="1d")
-    for name, expr in ("open", ""), ("done", 'subject != ""'), ("refunds", 'subject == "refund"'):
+    for name, expr in ("open", ""), ("billing", 'subject != ""'), ("refunds", 'subject == "refund"'):
         mq.subscribe("events", name, expr=expr)
     published = mq.publish("events", "x", subject="order.placed.in.the.shop")
-    mq.receive("done")[0].complete()
+    mq.receive("billing")[0].complete()
     tab.go(f"#/topics/events/messages/{published.message_id}")
-    for name, state in ("open", "queued"), ("done", "unknown"), ("refunds", "filtered"):
+    for name, state in ("open", "queued"), ("billing", "unknown"), ("refunds", "filtered"):
         expect(tab.page.get_by_role("row").filter(has_text=name)).to_contain_text(state)
     tab.check_looks()
 
