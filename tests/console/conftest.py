@@ -11,6 +11,7 @@ import mqlite
 from console.tab import Tab
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
+from support import postgres
 from support.external import libraries, program
 
 ADMINISTRATOR = "the-administrators-token"
@@ -28,16 +29,31 @@ def chromium() -> Iterator[Browser]:
         )
 
 
+on_both_stores = pytest.mark.parametrize("database", ["sqlite", "postgres"], indirect=True)
+"""Marks the flows that change data."""
+
+
 @pytest.fixture
-def mq() -> Iterator[Embedded]:
-    with mqlite.open(":memory:") as queue:
+def database(request: pytest.FixtureRequest) -> Iterator[str]:
+    if getattr(request, "param", "") == "postgres":
+        with postgres.borrowed_schema(reuse=True) as url:
+            yield url
+    else:
+        yield ":memory:"
+
+
+@pytest.fixture
+def mq(database: str) -> Iterator[Embedded]:
+    with mqlite.open(database) as queue:
         yield queue
 
 
 @pytest.fixture
-def tab(chromium: Browser, mq: Embedded) -> Iterator[Tab]:
+def tab(chromium: Browser, mq: Embedded, database: str) -> Iterator[Tab]:
     """A console where no token is asked for."""
     with serving(mq, tokens="off") as url, Tab.opened(chromium, url) as tab:
+        if database != ":memory:":
+            tab.looks = ()  # Checking them is slow, and they do not depend on the store.
         yield tab
 
 

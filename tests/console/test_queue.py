@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from playwright.sync_api import Route, expect
 
-from console.conftest import MONITOR
+import mqlite
+from console.conftest import MONITOR, on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.types.messages import OutMessage
 from support.patience import eventually
+from support.redrives import fail_all
 
 HOSTILE = "\u202e<img src=x onerror=alert(1)>\u2066'\"&amp;${alert(2)}" + "W" * 300
 
@@ -19,6 +22,7 @@ def states(mq: Embedded, queue: str = "orders") -> dict[int, str]:
     return {message.seq_number: message.state for message in mq.peek(queue)}
 
 
+@on_both_stores
 def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x", subject=f"s{n}") for n in range(60)])
@@ -69,6 +73,7 @@ def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     tab.check_looks()
 
 
+@on_both_stores
 def test_a_received_message_can_be_settled(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x")] * 3)
@@ -96,6 +101,7 @@ def test_a_received_message_can_be_settled(tab: Tab, mq: Embedded) -> None:
     assert states(mq) == {2: "active", 3: "active"}
 
 
+@on_both_stores
 def test_a_received_message_can_be_renewed_released_and_rejected(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")
     mq.send("orders", b"x")
@@ -115,6 +121,7 @@ def test_a_received_message_can_be_renewed_released_and_rejected(tab: Tab, mq: E
     assert mq.peek("orders")[0].dead_letter_reason == "NoStock"
 
 
+@on_both_stores
 def test_a_message_is_canceled(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [b"x"] * 2)
@@ -125,6 +132,7 @@ def test_a_message_is_canceled(tab: Tab, mq: Embedded) -> None:
     assert states(mq) == {2: "active"}
 
 
+@on_both_stores
 def test_dead_letters_are_redriven_and_purged(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x")] * 9)
@@ -153,6 +161,7 @@ def test_dead_letters_are_redriven_and_purged(tab: Tab, mq: Embedded) -> None:
     assert set(states(mq).values()) == {"active"}
 
 
+@on_both_stores
 def test_a_queue_is_changed_and_deleted(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", dedup_window="1h", keep_leases=True)
     mq.send("orders", "x")
@@ -237,6 +246,7 @@ def test_a_double_click_receives_one_message(tab: Tab, mq: Embedded) -> None:
     assert (len(asked), mq.stats("orders").locked) == (1, 1)
 
 
+@on_both_stores
 def test_a_queue_is_resumed(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.pause_queue("orders")
@@ -263,3 +273,26 @@ def test_a_button_whose_dialog_cannot_be_filled_says_why(tab: Tab, mq: Embedded)
     tab.page.route("**/ListQueues", lambda route: route.abort())
     tab.click("Settings")
     tab.see("cannot be reached")
+
+
+@pytest.mark.parametrize(
+    ("address", "button"),
+    [("#/queues/orders?state=dead_lettered", "Purge"), ("#/jobs?state=failed", "Delete 1 job")],
+)
+def test_an_emptied_page_gives_way_to_the_previous_one(tab, mq, address, button) -> None:
+    mq.create_queue("orders")
+    mq.enqueue_batch(mqlite.job("orders") for _ in range(101))
+    fail_all(mq, "orders")
+    tab.go(address)
+    rows = tab.page.locator("div.table tbody tr")
+    first = rows.first.get_by_role("checkbox").get_attribute("aria-label")
+    tab.click("Next page")
+    expect(tab.page.get_by_label(first, exact=True)).to_have_count(0)
+    second_page = tab.page.url
+    tab.click("Next page")
+    expect(rows).to_have_count(1)
+    tab.page.get_by_label("Choose all").check()
+    tab.click(button)
+    tab.answer(button)
+    expect(rows).to_have_count(50)
+    assert tab.page.url == second_page

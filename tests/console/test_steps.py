@@ -8,6 +8,7 @@ import msgspec
 from playwright.sync_api import Locator, expect
 
 import mqlite
+from console.conftest import on_both_stores
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint, SaveStepErrors
@@ -25,6 +26,7 @@ def bar(tab: Tab, label: str) -> Locator:
     )
 
 
+@on_both_stores
 def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: Embedded) -> None:
     for queue in "orders", "labels":
         mq.create_queue(queue, lock_duration="1h")
@@ -68,6 +70,7 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     expect(tab.page.locator(".heading button")).to_have_text(["Send signal", "Cancel job"])
 
 
+@on_both_stores
 def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")
     mq.enqueue("orders", id="order", subject="fulfill")
@@ -132,3 +135,33 @@ def test_a_job_that_sleeps_after_a_failed_attempt_awaits_no_retry(tab: Tab, mq: 
     assert checks == []
     tab.page.get_by_label("Choose all").check()
     expect(tab.page.get_by_role("button", name="Retry 1 job")).to_be_visible()
+
+
+@on_both_stores
+def test_a_ticked_job_that_has_waited_again_is_not_deleted(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    for id_ in "moves", "stays":
+        mq.enqueue("orders", id=id_)
+        mq.do(Park(**held(mq), kind="wait", name="first"))
+    tab.go("#/jobs")
+    tab.page.get_by_label("Choose all").check()
+    mq.signal_job("moves", "first")
+    mq.do(Park(**held(mq), kind="wait", name="second"))
+    tab.click("Delete 2 jobs")
+    tab.answer("Delete 2 jobs")
+    tab.see("1 of 2 deleted")
+    assert [job.id for job in mq.list_jobs()] == ["moves"]
+
+
+def test_a_retry_without_an_error_and_a_signal_after_a_cancel(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    mq.enqueue("orders", id="order")
+    mq.do(Park(**held(mq), kind="sleep", name="pause"))
+    mq.receive("orders")[0].abandon(delay="1h")
+    tab.go("#/jobs/order")
+    tab.see("will be retried")
+    tab.click("Send signal")
+    tab.fill("Name", "approved")
+    mq.cancel_job("order")
+    tab.answer("Send")
+    tab.see("Too late: it was canceled")
