@@ -85,7 +85,7 @@ def test_output_shows_why_a_job_is_waiting(ok: Ok, mq: Embedded) -> None:
 
 def test_retries_report_canceled_and_restored_dependents(ok: Ok, cli: Run, mq: Embedded) -> None:
     mq.enqueue_batch(mqlite.chain(*(mqlite.job("q", id=id_) for id_ in "abc")))
-    for command in (["redrive", "q"], ["bulk", "retry", "--queue=q"]):
+    for command in (["redrive", "q"], ["bulk", "retry", "--queue=q", "--no-restore"]):
         mq.receive("q")[0].reject()
         assert json.loads(cli(*command, "--dry-run", "--output=json").out)["still_canceled"] == [
             *"bc"
@@ -93,7 +93,7 @@ def test_retries_report_canceled_and_restored_dependents(ok: Ok, cli: Run, mq: E
         done = cli(*command)
         assert done.out.endswith("=1 still_canceled=2\n")
         assert "stay canceled: b, c" in done.err
-    for command in (["jobs", "retry", "a"], ["bulk", "retry", "--queue=q", "--restore"]):
+    for command in (["jobs", "retry", "a"], ["bulk", "retry", "--queue=q"]):
         mq.receive("q")[0].reject()
         assert ok(*command).endswith(" restored=2\n")
     assert cli("jobs", "retry", "a") == (

@@ -67,11 +67,15 @@ def test_all_settings(ok: Ok) -> None:
     assert (other["overlap_policy"], other["message"]) == ("queue", {})
 
 
-def test_an_update_replaces_everything(cli: Run, ok: Ok) -> None:
+def test_an_update_keeps_what_it_omits(cli: Run, ok: Ok) -> None:
+    [before] = json.loads(ok("schedules", "list", "--output", "json"))
     changed = ok("schedules", "update", "nightly", "--cron", "0 4 * * *", "--version", "1", "new")
     assert " version=2 next=20" in changed
     [now] = json.loads(ok("schedules", "list", "--output", "json"))
-    assert (now["cron"], now["message"]) == ("0 4 * * *", {"body": "bmV3"})
+    assert (now["cron"], now["message"]) == ("0 4 * * *", before["message"] | {"body": "bmV3"})
+    kept = "timezone", "misfire_policy", "misfire_grace_ms", "overlap_policy", "clock_change"
+    assert [now.get(name) for name in kept] == [before.get(name) for name in kept]
+    assert now["timezone"] != "UTC"
     late = cli("schedules", "update", "nightly", "--cron", "0 5 * * *", "--version", "1")
     assert "has version 2, not 1" in late.err
 

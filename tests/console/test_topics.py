@@ -175,7 +175,11 @@ def test_a_redrive_says_what_the_filter_has_decided(tab, mq):
 
 def test_a_message_names_the_subscriptions_without_a_copy(tab: Tab, mq: Embedded) -> None:
     mq.create_topic("events", retain="1d")
-    for name, expr in ("open", ""), ("billing", 'subject != ""'), ("refunds", 'subject == "refund"'):
+    for name, expr in (
+        ("open", ""),
+        ("billing", 'subject != ""'),
+        ("refunds", 'subject == "refund"'),
+    ):
         mq.subscribe("events", name, expr=expr)
     published = mq.publish("events", "x", subject="order.placed.in.the.shop")
     mq.receive("billing")[0].complete()

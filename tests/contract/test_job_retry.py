@@ -209,7 +209,10 @@ def test_a_redrive_and_a_bulk_retry_say_what_stays_canceled(mq: MQ, dry_run: boo
     run(mq, failing="ax")
     assert mq.redrive("q", max_messages=1, dry_run=dry_run).still_canceled == ("b",)
     reports = []
-    assert mq.retry_matching(workflow="x", dry_run=dry_run, progress=reports.append) == 1
+    assert (
+        mq.retry_matching(workflow="x", dry_run=dry_run, restore=False, progress=reports.append)
+        == 1
+    )
     assert reports[-1].still_canceled == ("y", "z")
     assert run(mq) == ("" if dry_run else "ax")
 

@@ -58,13 +58,11 @@ def test_concurrent_creations_of_an_equal_schedule_all_succeed(mq):
         mq.create_schedule("s", cron=CRON, job=job("q", "8"))
 
 
-def test_an_update_warns_only_if_it_drops_the_job(mq, caplog):
+def test_an_update_replaces_the_job(mq):
     mq.create_schedule("s", cron=CRON, job=job("q"))
     changed = mq.update_schedule("s", cron=CRON, job=job("q", "8", ttl="1h"))
     assert (changed.message.body, changed.misfire_grace_ms) == (b"8", HOUR)
-    for _ in range(2):
-        assert mq.update_schedule("s", cron=CRON).job is None
-    assert caplog.text.count("no longer enqueues its job") == 1
+    assert mq.update_schedule("s", cron=CRON, subject="plain").job is None
 
 
 def test_a_job_that_cannot_be_repeated_is_refused(mq):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import datetime
 
 import pytest
@@ -70,6 +71,7 @@ def test_a_schedule_has_the_documented_defaults(world: World, mq: MQ) -> None:
         timezone="UTC",
         misfire_policy="fire_once",
         overlap_policy="skip",
+        clock_change="once",
         version=1,
         next_run_at_ms=now + HOUR,
         created_at_ms=now,
@@ -486,18 +488,15 @@ def test_the_runs_of_a_schedule_may_be_jobs(world: World, mq: MQ) -> None:
         *((cron, False) for cron in ("*/60 * * * *", "0 */24 * * *", "*/7 * * * *", "@every 90m")),
     ],
 )
-def test_a_step_larger_than_its_field_logs_one_warning_for_each_call(
-    world: World, mq: MQ, caplog: pytest.LogCaptureFixture, cron: str, is_misleading: bool
-) -> None:
-    mq.create_schedule("s", queue="reports", cron=cron)
-    assert caplog.text.count("is larger than") == is_misleading
-    mq.update_schedule("s", cron=cron, overlap_policy="allow")
-    for _ in range(3):
-        world.later(32 * DAY)
-    assert mq.stats("reports").active == 3
-    mq.pause_schedule("s")
-    mq.resume_schedule("s")
-    assert [each.cron for each in mq.list_schedules()] == [cron]
-    with pytest.raises(mqlite.InvalidArgument, match="five fields"):
-        mq.update_schedule("s", cron="*/90 * * *")
-    assert caplog.text.count("is larger than") == 2 * is_misleading
+def test_a_step_larger_than_its_field_is_refused(mq: MQ, cron: str, is_misleading: bool) -> None:
+    mq.create_schedule("old", queue="reports", cron=HOURLY)
+    for call, name in (mq.create_schedule, "new"), (mq.update_schedule, "old"):
+        with (
+            pytest.raises(mqlite.InvalidArgument, match="larger")
+            if is_misleading
+            else nullcontext()
+        ):
+            call(name, queue="reports", cron=cron)
+    assert [each.cron for each in mq.list_schedules()] == (
+        [HOURLY] if is_misleading else [cron] * 2
+    )

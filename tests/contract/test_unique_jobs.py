@@ -106,7 +106,9 @@ def test_calls_delay_a_debounced_job_no_longer_than_its_maximum(world: World, mq
         assert call(str(second)).due_at_ms == start + due * SECOND
     world.later(SECOND)
     assert not call("next").duplicate
-    assert one(mq, "q").text == "2"
+    first = one(mq, "q")
+    assert first.text == "2"
+    first.complete()
     world.later(2 * SECOND)
     assert one(mq, "q").text == "next"
     with pytest.raises(mqlite.InvalidArgument, match="max_debounce needs debounce"):

@@ -39,7 +39,7 @@ def half_failed(mq, **options):
 def test_a_retry_reaches_the_failed_children_of_waiting_parents(mq, filters, monkeypatch):
     monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 1)
     half_failed(mq)
-    assert mq.retry_matching(task="top") == 0
+    assert mq.retry_matching(task="top", restore=False) == 0
     if filters:
         counts = [mq.retry_matching(**filters, restore=True, dry_run=dry) for dry in (True, False)]
         assert counts == [1, 1]

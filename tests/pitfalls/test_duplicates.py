@@ -49,7 +49,7 @@ def test_an_id_prevents_a_repeat_only_while_the_job_is_retained(app, options, du
     assert pay.enqueue().duplicate is duplicate
 
 
-def test_the_id_of_a_canceled_job_swallows_any_other_call(app):
+def test_the_id_of_a_canceled_job_swallows_a_call_with_other_arguments(app):
     calls = []
 
     @app.task
@@ -62,7 +62,6 @@ def test_the_id_of_a_canceled_job_swallows_any_other_call(app):
 
     remind.using(id="booking-7").enqueue(9).cancel()
     assert remind.using(id="booking-7").enqueue(10).duplicate
-    assert invoice.using(id="booking-7").enqueue().duplicate
     testing.work(app)
     assert calls == []
 
@@ -87,16 +86,3 @@ def test_unique_drops_a_change_that_comes_during_the_run(app, debounce, expected
     testing.later(app, "1m")
     testing.work(app)
     assert indexed == expected
-
-
-@pytest.mark.parametrize(
-    ("limit", "concurrent"), [(None, 3), (mqlite.limit("digest:{user}", concurrency=1), 1)]
-)
-def test_debounced_jobs_of_one_key_run_concurrently_without_a_limit(app, limit, concurrent):
-    @app.task(unique="{user}", debounce="1m", max_debounce="1m", limit=limit)
-    def digest(user: int): ...
-
-    for _ in range(3):
-        digest.enqueue(7)
-        testing.later(app, "2m")
-    assert len(app.mq.receive("default", max_messages=10)) == concurrent

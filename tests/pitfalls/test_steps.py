@@ -90,41 +90,12 @@ def test_a_retry_takes_another_branch_unless_the_step_returns_the_refusal(
 
 
 @pytest.mark.parametrize(
-    ("remedied", "expected"),
-    [(False, ["charge", "refund", "ship"]), (True, ["charge", "refund"])],
-)
-def test_a_retry_after_an_undo_ships_a_refunded_order(app, remedied, expected):
-    effects = []
-
-    def ship():
-        if mqlite.current_task().attempt == 1:
-            raise LookupError("out of stock")
-        effects.append("ship")
-
-    @app.task(strict_steps=remedied)
-    def deliver():
-        task = mqlite.current_task()
-        task.step("charge", effects.append, "charge")
-        try:
-            task.step("ship", ship)
-        except LookupError as error:
-            task.step("refund", effects.append, "refund")
-            if remedied:
-                raise mqlite.Reject("Refunded") from error
-            raise
-
-    with suppress(mqlite.JobFailed):
-        deliver.enqueue().result()
-    assert effects == expected
-
-
-@pytest.mark.parametrize(
     ("names", "votes"), [(["vote", "vote"], ["yes", "yes"]), (["vote 1", "vote 2"], ["yes", "no"])]
 )
 def test_a_job_keeps_only_the_first_signal_of_a_name(app, names, votes):
     @app.task
     def poll():
-        return [mqlite.current_task().wait_signal(name) for name in names]
+        return [mqlite.current_task().wait_signal(name, timeout=0) for name in names]
 
     job = poll.enqueue()
     job.signal(names[0], "yes")

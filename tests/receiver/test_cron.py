@@ -49,23 +49,6 @@ def test_a_function_runs_at_its_times(world: World) -> None:
     assert seen == ["x", "x"]
 
 
-@pytest.mark.parametrize("way", ["sync", "http"])
-@pytest.mark.parametrize(("cron", "warnings"), [("*/90 * * * *", 1), ("*/60 * * * *", 0)])
-def test_only_the_declaration_warns_of_a_step_larger_than_its_field(
-    world: World, caplog: pytest.LogCaptureFixture, cron: str, warnings: int
-) -> None:
-    workers, seen = declared(cron)
-    assert caplog.text.count("larger than the minute field") == warnings
-    running = run(world, workers)
-    for times in range(1, 6):
-        world.until_waiting("cron.nightly", 1)
-        world.later(HOUR)
-        eventually(lambda times=times: workers.counts["cron.nightly"].completed == times)
-    workers.stop()
-    assert running.result(PATIENCE_S) is True
-    assert (len(seen), caplog.text.count("larger than the minute field")) == (5, warnings)
-
-
 @pytest.mark.parametrize("way", ["sync"])
 def test_each_time_is_handled_once_however_many_run_the_workers(world: World) -> None:
     several = [declared() for _ in range(4)]
@@ -232,3 +215,8 @@ def test_only_a_parameter_for_the_message_gets_it():
         later(mq, "1h")
         work(mq, workers)
     assert seen == [False, {"a": "b"}]
+
+
+def test_a_step_larger_than_its_field_is_refused() -> None:
+    with pytest.raises(mqlite.InvalidArgument, match="larger than the minute field"):
+        declared("*/90 * * * *")

@@ -97,7 +97,7 @@ def test_a_plain_message_that_skips_a_limit_gets_one_warning(app, caplog):
 def test_a_start_restores_a_periodic_schedule_that_was_overwritten(app):
     app.task(name="cleanup", cron="@daily")(lambda: None)
     app.prepare()
-    app.mq.update_schedule("cleanup", cron="@hourly")
+    app.mq.update_schedule("cleanup", cron="@hourly", body="plain")
     app.prepare()
     [schedule] = app.mq.list_schedules()
     assert (schedule.cron, schedule.message.subject) == ("@daily", "cleanup")

@@ -183,7 +183,7 @@ def test_children_with_ids_of_their_own_are_reported(app, depth, id_, result):
 
 
 @pytest.mark.parametrize("strict", [False, True])
-def test_only_a_strict_rerun_that_needs_a_deleted_error_is_refused(app, step, strict):
+def test_a_rerun_that_needs_a_deleted_final_error_is_refused(app, step, strict):
     @app.task(strict_steps=strict, keep_arguments=False)
     def checkout():
         with suppress(OSError):
@@ -196,11 +196,11 @@ def test_only_a_strict_rerun_that_needs_a_deleted_error_is_refused(app, step, st
         step("label")
 
     job = finished(checkout.enqueue())
-    for name in ("quote", "card") if strict else ("quote", "invoice", "label"):
+    for name in ("quote", "card"):
         assert "card" in job.preview_rerun(name).repeated
         with pytest.warns(UserWarning, match="deleted the errors"):
             job.rerun(name)
-    for name in ("invoice", "label") if strict else ():
+    for name in ("invoice", "label"):
         refused(job, "step 'card' would run again", name)
         refused(job, "step 'card' would run again", keep=name)
 

@@ -329,7 +329,7 @@ class RecordChoice:
     def _refuse_lost_errors(self, cut: int, from_step: str = "") -> None:
         for name in self._find_lost_errors(cut, from_step):
             raise InvalidArgument(
-                f"step {name!r} of job {self._job.id!r} would run again, because its caught"
+                f"in job {self._job.id!r}, step {name!r} would run again, because its caught"
                 " error was deleted with the arguments (keep_arguments=False); to repeat that step on"
                 " purpose, rerun from it"
             )

@@ -74,11 +74,11 @@ def catch_up() -> TransactionPlan[None]:
 @operation()
 def enqueue_next_ready_call() -> OperationSteps[bool]:
     """Waits for the reviews of other transactions. Returns whether a call was ready."""
-    ready = [row for row in (yield Statement(LOCK_ALL)) if row[1] == "ready"]
-    if failure_keys := [key for key, _, failed_job_id in ready if failed_job_id]:
+    ready = {key: job for key, status, job in (yield Statement(LOCK_ALL)) if status == "ready"}
+    if failure_keys := [key for key, failed_job_id in ready.items() if failed_job_id]:
         yield from enqueue_failure_calls(failure_keys[:_CALLS_PER_PASS]).create_steps()
     elif ready:
-        yield from enqueue_cancel_call(ready[0][0]).create_steps()
+        yield from enqueue_cancel_call(min(ready)).create_steps()
     return bool(ready)
 
 

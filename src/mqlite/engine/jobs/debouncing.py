@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,6 +24,7 @@ from mqlite.engine.state.jobs import job_properties, kept_workflows
 from mqlite.engine.state.limits import job_limits, limit_options
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
+from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.jobs import Limit, OutJob
 
 REPLACE_CONTENT: Final = Sql.write("""
@@ -71,7 +71,7 @@ def with_key_limit(job: OutJob, queue: Queue) -> OutJob:
 
 def _limit_key_of(job: OutJob) -> str:
     text = f"{job.queue}\n{key_without_job_id(job.unique)}"
-    return f"mqlite.debounce:{blake2b(text.encode(), digest_size=12).hexdigest()}"
+    return f"mqlite.debounce:{hashlib.blake2b(text.encode(), digest_size=12).hexdigest()}"
 
 
 def merge_into_new_job(original: OutJob, duplicate: OutJob) -> OutJob:

@@ -11,7 +11,7 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.engine.steps import OperationSteps, Statement, bind
 from mqlite.types.schedules import Schedule
 
 _MAX_GAP_MS: Final = 9 * 366 * 86_400_000
@@ -20,7 +20,8 @@ _MAX_GAP_MS: Final = 9 * 366 * 86_400_000
 SELECT_END: Final = Sql.no_lock("SELECT covered_until FROM mqlite_schedules WHERE id = ?")
 SET_END: Final = Sql.write("UPDATE mqlite_schedules SET covered_until = ? WHERE id = ?")
 SET_INTERVAL: Final = Sql.write("""
-    UPDATE mqlite_jobs SET previous_scheduled_for = ?, scheduled_for = ?, schedule_timezone = ? WHERE seq = ?
+    UPDATE mqlite_jobs SET previous_scheduled_for = :start, scheduled_for = :due_at, schedule_timezone = :timezone
+     WHERE seq = :seq
 """)
 
 
@@ -53,4 +54,4 @@ def set_end(schedule: Schedule, end: int) -> OperationSteps[None]:
 
 def store(schedule: Schedule, due_at: int, job_seq: int) -> OperationSteps[None]:
     start = yield from find_start(schedule, due_at)
-    yield Statement(SET_INTERVAL, (start, due_at, schedule.timezone, job_seq))
+    yield bind(SET_INTERVAL, start=start, due_at=due_at, timezone=schedule.timezone, seq=job_seq)

@@ -49,7 +49,7 @@ function edit(title, present) {
     { name: "overlap_policy", label: "If the previous run is unfinished", kind: "choice", value: overlap_policy ?? "skip", options: OVERLAPS, more: true },
   ];
   return dialog(title, ({ part, close }) => {
-    const { id, name, queue, version, message, clock_change, job } = known.schedule;
+    const { id, name, queue, version, message, clock_change = "literal", job } = known.schedule;
     const limitOptions = Object.fromEntries(Object.entries(known.schedule).filter(([field]) => field.startsWith("limit_")));
     // After a conflict, the fields that the user has not edited take the other operator's values.
     const original = fieldsOf(present);
@@ -62,7 +62,7 @@ function edit(title, present) {
       },
       request({ queue: target, name: called, cron, timezone, misfire_policy, misfire_grace_ms, overlap_policy, ...content }) {
         const grace = misfire_policy === "within" ? misfire_grace_ms : 0;
-        const schedule = { name: called, cron, timezone, misfire_policy, misfire_grace_ms: grace, overlap_policy, message: readContent(content, message), ...(clock_change && { clock_change }), ...(job && { job, ...limitOptions }) };
+        const schedule = { name: called, cron, timezone, misfire_policy, misfire_grace_ms: grace, overlap_policy, message: readContent(content, message), clock_change, ...(job && { job, ...limitOptions }) };
         return id
           ? request("AdminService/UpdateSchedule", { queue, name, version, schedule })
           : request("AdminService/CreateSchedule", { queue: target, schedule });

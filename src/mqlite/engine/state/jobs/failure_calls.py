@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from hashlib import blake2b
 from typing import Final
 
 import msgspec
@@ -20,6 +19,7 @@ from mqlite.engine.state import follow_ups, stored_values
 from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, fetch
+from mqlite.runtime.lazy_imports import hashlib
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.controls import FailureHandler
@@ -39,9 +39,7 @@ _COLUMN_BY_FIELD: Final = {
 """The fields of `Job` that a handler gets."""
 _decoder: Final = msgspec.json.Decoder(FailureHandler)
 
-SELECT_TASKS: Final = Sql.no_lock(
-    f"SELECT DISTINCT subject FROM mqlite_jobs WHERE {in_list('seq')}"
-)
+SELECT_TASKS: Final = Sql.no_lock(f"SELECT subject FROM mqlite_jobs WHERE {in_list('seq')}")
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT {job_properties.OF_MESSAGE_SQL}, {job_properties.SHOWN_SQL},
            {", ".join(f"j.{column}" for column in _COLUMN_BY_FIELD.values())}
@@ -59,7 +57,7 @@ DELETE_CALLS: Final = Sql.write(
 def store(seqs: Sequence[int]) -> OperationSteps[None]:
     """Stores a call for each of these newly failed jobs whose task has a handler."""
     handlers = {}
-    for task in filter(None, (yield from fetch(str, SELECT_TASKS, json.dumps(seqs)))):
+    for task in sorted({*(yield from fetch(str, SELECT_TASKS, json.dumps(seqs)))} - {""}):
         key = FailureHandler.key_of(task)
         for value in (yield from stored_values.get_values([key], {}).create_steps()):
             with suppress(msgspec.DecodeError):  # A bad value must not keep the job from failing.
@@ -89,7 +87,7 @@ def _build_call(handler: FailureHandler, job: Job, properties: dict[str, str], i
     call.message = replace(call.message, body=body, properties=properties)
     if handler.key_fields:
         values = [getattr(job, name) for name in _COLUMN_BY_FIELD if name in handler.key_fields]
-        call.unique = blake2b(
+        call.unique = hashlib.blake2b(
             msgspec.json.encode([call.unique, values]), digest_size=16
         ).hexdigest()
     return call
