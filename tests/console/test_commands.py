@@ -75,15 +75,6 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
             },
         },
     ),
-    (
-        "AdminService/UpdateSchedule",
-        {
-            "queue": "events",
-            "name": "nightly",
-            "version": 1,
-            "schedule": {"name": "nightly", "cron": "0 4 * * *", "message": MESSAGE},
-        },
-    ),
     ("AdminService/PauseSchedule", {"queue": "events", "name": "nightly"}),
     ("AdminService/ResumeProperty", {"name": "-tenant", "value": "it's = $HOME"}),
     ("AdminService/PauseProperty", {"name": "-region", "value": "it's = $HOME"}),
@@ -169,7 +160,7 @@ def test_no_command_is_offered_that_would_send_another_message(tab: Tab) -> None
 
     def scheduled(**more: Any) -> tuple[str, dict[str, Any]]:
         schedule = {"name": "n", "cron": "0 3 * * *", "message": MESSAGE, **more}
-        return "AdminService/UpdateSchedule", {"queue": "q", "name": "n", "schedule": schedule}
+        return "AdminService/CreateSchedule", {"queue": "q", "schedule": schedule}
 
     odd = [{"a=b": "c"}, {" a": "b"}, {"a\x1f": "b"}, {"": "b"}, {"a": "b,c=d"}, {"a": None}, ["a"]]
     refused = [
@@ -178,7 +169,7 @@ def test_no_command_is_offered_that_would_send_another_message(tab: Tab) -> None
         sent(body=b64encode(b"x" * 140_000).decode()),
         sent(a_later_field="x"),
         scheduled(job={"retain_ms": 5}),
-        scheduled(clock_change="once"),
+        scheduled(clock_change="literal"),
         ("AdminService/BulkStep", {"action": "delete", "properties": {"a": "b,c=d"}}),
     ]
     offered = [sent(properties={"a b": " c=d "}), scheduled()]

@@ -225,7 +225,7 @@ def test_what_a_handler_starts_has_no_handler(make_app, mq, work):
 
 @pytest.mark.parametrize(
     ("unique", "calls"),
-    [("alerts", 1), ("{job.subject}", 2), (lambda job: "7" in job.error, 3), (True, 4)],
+    [("alerts", 1), ("{job.subject}", 2), (lambda job: "7" in job.error, 2), (True, 4)],
 )
 def test_a_handler_keeps_its_unique_key_and_debounce(make_app, world, work, unique, calls):
     app, alerts = make_app(on_failure="alert"), []

@@ -47,7 +47,7 @@ SELECT_FAILED: Final = Sql.no_lock(f"""
 """)
 INSERT_CALL: Final = Sql.insert("""
     INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job, failed_job_id)
-    VALUES (?, ?, 'ready', ?, ?)
+    VALUES (:key, :queue, 'ready', :job, :failed_job_id)
 """)
 DELETE_CALLS: Final = Sql.write(
     f"DELETE FROM mqlite_cancel_calls WHERE {in_list('failed_job_id')} AND failed_job_id <> ''"
@@ -74,7 +74,10 @@ def store(seqs: Sequence[int]) -> OperationSteps[None]:
             inherited = job_properties.indexed(properties)
             call = _build_call(handlers[job.subject], job, inherited, new_uuid(now))
             call.keep_arguments &= inherited == job_properties.decode(shown)
-            rows.append((call.id, call.queue, msgspec.json.encode(call), job.id))
+            data = msgspec.json.encode(call)
+            rows.append(
+                INSERT_CALL.bind(key=call.id, queue=call.queue, job=data, failed_job_id=job.id)
+            )
     if rows:
         yield ExecuteMany(INSERT_CALL, rows)
         yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [""])

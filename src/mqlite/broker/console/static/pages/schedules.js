@@ -90,7 +90,7 @@ export const schedule = {
     if (!found) return {};
     const [{ runs }, { at_ms: next }] = await Promise.all([
       page.call("AdminService/ScheduleRuns", { queue, name, before_ms: Number(page.query.before ?? 0), limit: RUNS }),
-      page.call("AdminService/NextRuns", { cron: found.cron, timezone: found.timezone, clock_change: found.clock_change, limit: 5 }),
+      page.call("AdminService/NextRuns", { cron: found.cron, timezone: found.timezone, clock_change: found.clock_change ?? "literal", limit: 5 }),
     ]);
     return { found, runs, next };
   },
