@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from email.utils import formatdate
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from http import HTTPStatus
 from typing import Final, Protocol
 
@@ -16,6 +16,10 @@ from mqlite.broker.asgi import TEXT_CONTENT_TYPE, Event, Header, Receive, Scope,
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 CLOSE_FIELD: Final[Header] = (b"connection", b"close")
+LINE_BYTES: Final = 160
+"""The memory of a parsed line, apart from its text."""
+_REQUEST_BYTES: Final = 1024
+"""The memory of a parsed request, apart from its lines."""
 _CHUNKED_FIELD: Final[Header] = (b"transfer-encoding", b"chunked")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 _FAILURE_TEXT: Final = b"Internal Server Error"
@@ -67,8 +71,6 @@ class HttpRequest:
     """Whether part of the body has yet to arrive."""
     expects_continue = False
     """Whether the client waits for `100 Continue` before it sends the body."""
-    header_memory = 0
-    """The estimated size of the parsed header, if the connection is anonymous."""
     response_started = False
     is_over = False
     """Whether the response has been delivered, or never will be."""
@@ -82,6 +84,13 @@ class HttpRequest:
         self.scope = scope
         self.keep_alive = keep_alive
         """Whether the connection stays open after the response."""
+
+    @cached_property
+    def header_memory(self) -> int:
+        """The estimated size of the parsed header."""
+        scope = self.scope
+        lines = sum(len(name) + len(value) + LINE_BYTES for name, value in scope["headers"])
+        return _REQUEST_BYTES + 2 * (len(scope["raw_path"]) + len(scope["query_string"])) + lines
 
     def check_header(self) -> None:
         """Checks the header that has just been parsed, and prepares for the body that may follow.
