@@ -173,6 +173,35 @@ def test_runs_by_hand_change_no_interval(app, mq, world, work):
     ]
 
 
+@pytest.mark.parametrize("days_of_old_release", [0, 1])
+@pytest.mark.parametrize("change", [{"name": "new", "aliases": "old"}, {"queue": "other"}], ids=str)
+def test_a_renamed_or_moved_task_leaves_no_gap(
+    make_app, mq, world, work, change, days_of_old_release
+):
+    seen = []
+
+    def daily():
+        seen.append((current_task().previous_scheduled_for, current_task().scheduled_for))
+
+    def run(days, **options):
+        app = make_app()
+        app.task(daily, every="1d", **{"name": "old"} | options)
+        app.prepare()
+        [schedule] = mq.list_schedules()
+        for _ in range(days):
+            world.later(DAY)
+            work(app)
+        return schedule
+
+    first = run(days_of_old_release)
+    mq.pause_schedule("old")
+    world.later(3 * DAY)
+    run(2, **change)
+    assert len(seen) == days_of_old_release + 2
+    assert seen[0][0] == first.next_run_at - timedelta(days=1)
+    assert all(earlier[1] == later[0] for earlier, later in pairwise(seen))
+
+
 def test_each_final_failure_calls_the_handler_once(make_app, mq, world, work):
     app, alerts = make_app(on_failure="alert", ttl="1m"), []
 

@@ -1,11 +1,11 @@
-"""A job counts as failing from a failure until its next wait."""
+"""A job counts as failing from a failure until its next step or wait."""
 
 import pytest
 
 import mqlite
 from contract.looks import HOUR, one
 from contract.test_steps import ask
-from mqlite.requests.resumable import Gather, Park
+from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
 
 WAITS = {
     "sleep": lambda mq, held: ask(mq, Park, held, kind="sleep", name="w", after_ms=HOUR),
@@ -46,6 +46,18 @@ def test_an_action_on_failures_spares_a_job_that_has_reached_a_wait(mq, wait):
     assert mq.cancel_matching(error="bank", dry_run=True) == 1
     assert mq.delete_matching(group=group.id) == 1
     assert mq.get_job("recovered") == before
+
+
+@pytest.mark.parametrize("kind", ["step", "checkpoint"])
+def test_a_running_job_has_recovered_once_it_saves_progress(mq, kind):
+    fail(mq, "order")
+    held = one(mq, "q")
+    assert mq.cancel_matching(error="bank", dry_run=True) == 1
+    assert ask(mq, SaveCheckpoint, held, kind=kind, name="pay", value=1)
+    assert (retrying(mq), mq.get_job("order").error) == (0, "")
+    assert mq.cancel_matching(error="bank") == 0
+    held.abandon(error="bank is down")
+    assert (retrying(mq), mq.get_job("order").error) == (1, "bank is down")
 
 
 def test_a_failure_after_a_wait_counts_again(mq, world):

@@ -33,6 +33,11 @@ def finish(app, job):
     return job.result(0)
 
 
+def test_a_result_keeps_the_order_of_its_keys(app):
+    rank = app.task(lambda: {"zoe": 9, "max": 5, "ann": 1}, name="rank")
+    assert [*finish(app, rank.enqueue())] == ["zoe", "max", "ann"]
+
+
 def test_steps_children_and_chains_get_the_types(app, mq):
     echo = app.task(lambda value: value, name="echo")
     follow = app.task(lambda: current_task().inputs(), name="follow")

@@ -7,7 +7,7 @@ sends back the responses. Sync and async callers can therefore share the code.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from mqlite.errors import NameConflict, NotFound, VersionConflict
@@ -59,6 +59,10 @@ class DeclaredSchedules(ABC):
         exception here to prevent all changes."""
         yield from ()  # makes this a generator, so that a subclass can yield requests
 
+    def find_predecessor(self, name: str, stored: Iterable[Schedule]) -> tuple[str, str]:
+        """Returns the queue and name of the stored schedule that a new one replaces, if any."""
+        return "", ""
+
     def is_outdated(self, existing: Schedule) -> bool:
         """Returns whether to update this stored schedule."""
         return not matches_config(existing, self.configs[existing.queue, existing.name])
@@ -84,7 +88,13 @@ def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
         existing = existing_schedules.pop((queue, name), None)
         with suppress(NameConflict, VersionConflict):  # another process made a change first
             if existing is None:
-                yield CreateSchedule(queue=queue, schedule=config)
+                old_queue, old_name = declared.find_predecessor(name, stored)
+                yield CreateSchedule(
+                    queue=queue,
+                    schedule=config,
+                    predecessor_queue=old_queue,
+                    predecessor_name=old_name,
+                )
             elif declared.is_outdated(existing):
                 yield UpdateSchedule(
                     queue=queue, name=name, schedule=config, version=existing.version

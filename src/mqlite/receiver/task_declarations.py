@@ -37,16 +37,14 @@ class TaskDeclarations(msgspec.Struct):
         for queue, name in [each for each in self.undeclared_schedules if each[1] not in periodic]:
             with suppress(NotFound):
                 yield DeleteSchedule(queue=queue, name=name)
-                log_deleted_schedule(queue, name)
+                log.warning(
+                    "task %s is no longer periodic on %s; its schedule was deleted", name, queue
+                )
             self.undeclared_schedules.remove((queue, name))
         handled = {name for each in workers for name in each.tasks_with_handlers}
         for name in [each for each in self.undeclared_handlers if each not in handled]:
             yield values.delete_values([FailureHandler.key_of(name)])
             self.undeclared_handlers.remove(name)
-
-
-def log_deleted_schedule(queue: str, name: str) -> None:
-    log.warning("task %s is no longer periodic on %s; its schedule was deleted", name, queue)
 
 
 def list_live_workers() -> RequestGenerator[list[WorkerInfo]]:

@@ -6,7 +6,7 @@ name, in the task's queue.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from mqlite.receiver.reconciler import DeclaredSchedules, Schedules, reconcile
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC_TASK_PROPERTY
-from mqlite.receiver.task_declarations import log_deleted_schedule
 from mqlite.requests import task_facts
 from mqlite.requests.base import RequestGenerator
 from mqlite.types.schedules import Schedule
@@ -50,8 +49,10 @@ class _PeriodicTaskSchedules(DeclaredSchedules):
             for key, config in declared.items()
         }
         self._periodic_task_names = {name for _, name in declared}
-        self._aliases = {
-            alias for _, name in declared for alias in task_facts.DECLARED[name]().other_names
+        self._task_by_any_name = {
+            each: name
+            for _, name in declared
+            for each in (name, *task_facts.DECLARED[name]().other_names)
         }
         self.not_periodic: list[tuple[str, str]] = []
         self._queues = queues
@@ -60,16 +61,26 @@ class _PeriodicTaskSchedules(DeclaredSchedules):
     def log_update(self, schedule: Schedule) -> None:
         log.info("the schedule of task %s was updated", schedule.name)
 
+    def find_predecessor(self, name: str, stored: Iterable[Schedule]) -> tuple[str, str]:
+        for each in stored:
+            if self._task_by_any_name.get(each.name) == name and self._is_of_app(each):
+                return each.queue, each.name
+        return "", ""
+
+    def _is_of_app(self, schedule: Schedule) -> bool:
+        belongs_to_app = (
+            schedule.queue in self._queues or schedule.name in self._periodic_task_names
+        )
+        return belongs_to_app and schedule.message.properties == _PERIODIC_PROPERTIES
+
     def is_obsolete(self, undeclared: Schedule) -> bool:
         """Returns whether `reconcile` should delete a stored schedule that the app does not
         declare. If the schedule is one of the app's, this method also logs the decision."""
         queue, name = undeclared.queue, undeclared.name
-        belongs_to_app = queue in self._queues or name in self._periodic_task_names
-        was_created_for_task = undeclared.message.properties == _PERIODIC_PROPERTIES
-        if not (was_created_for_task and belongs_to_app):
+        if not self._is_of_app(undeclared):
             return False
-        if name in self._periodic_task_names | self._aliases:  # Two schedules would run it twice.
-            log_deleted_schedule(queue, name)
+        if task := self._task_by_any_name.get(name):  # Two schedules would run it twice.
+            log.warning("task %s has a new schedule, which replaces %s on %s", task, name, queue)
             return True
         if self._is_known_task(name):
             self.not_periodic.append((queue, name))

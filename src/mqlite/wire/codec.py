@@ -23,6 +23,7 @@ from mqlite.runtime.text_input import decode_text
 from mqlite.serialization.unknown_fields import field_types, struct_in
 from mqlite.types.job_events import EventPage
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
+from mqlite.types.jobs import Job
 from mqlite.types.messages import OutMessage, PeekedMessage
 
 MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
@@ -51,9 +52,9 @@ _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 def encode(response: Any) -> bytes:
     """Encodes a response as one line of JSON, normally with sorted keys."""
-    if isinstance(response, StepPage | ChildPage | HistoryPage | EventPage):
+    if isinstance(response, Job | StepPage | ChildPage | HistoryPage | EventPage):
         # Keys are not sorted here, because a resumed job must get its dicts in the order in which
-        # it stored them. So must the reader of an event.
+        # it stored them. So must the reader of a result or an event.
         return msgspec.json.encode(response) + b"\n"
     return _encoder.encode(response) + b"\n"
 

@@ -30,7 +30,7 @@ from mqlite.engine.state import (
     receipts,
     superseded,
 )
-from mqlite.engine.state.jobs import hidden_records, job_ending, job_phases, waits
+from mqlite.engine.state.jobs import hidden_records, job_phases, waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -71,8 +71,6 @@ RESTART_FATAL_GATHER: Final = Sql.write("""
 COUNT_WAIT: Final = Sql.write(
     "UPDATE mqlite_jobs SET waits = waits + 1 WHERE seq = ? RETURNING limit_key, per_ms"
 )
-MARK_RECOVERED: Final = Sql.write("UPDATE mqlite_messages SET has_recovered = 1 WHERE seq = ?")
-"""A job that reaches a wait has got past its last failure, so no action on failures may select it."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -172,8 +170,7 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
     if has_wait:
         wait = yield from _store_wait(job_id, request, now)
         if ref.failure_count:
-            yield ExecuteMany(MARK_RECOVERED, [(seq,)])
-            yield ExecuteMany(job_ending.SET_ERROR, [("", json.dumps([seq]))])
+            yield from checkpoints.mark_recovered(seq)
     if wait is not None:
         yield from _park_job_and_message(queue, seq, wait.id, wait.due_at, now)
         yield from fifo.wake_after_leases(queue.id, [ref])

@@ -118,7 +118,7 @@ ALTER TABLE mqlite_checkpoints ADD COLUMN type_notes BLOB;
 -- The order in which async steps have ended.
 ALTER TABLE mqlite_checkpoints ADD COLUMN step_rank INTEGER NOT NULL DEFAULT 0;
 
--- A job counts as failing only until it waits or snoozes. It has done so since its last failure if
+-- A job counts as failing only until it makes progress. It has done so since its last failure if
 -- it is still parked, if its wait is the later of the two, or if its last run ended in a snooze.
 ALTER TABLE mqlite_jobs ADD COLUMN waits INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE mqlite_messages ADD COLUMN has_recovered INTEGER NOT NULL DEFAULT 0;

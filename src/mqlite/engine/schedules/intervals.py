@@ -6,13 +6,15 @@ the next job. An extra run's interval ends now, and changes no other.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import OperationSteps, Statement, bind
-from mqlite.types.schedules import Schedule
+from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, bind, operation
+from mqlite.errors import NotFound
+from mqlite.types.schedules import Schedule, ScheduleConfig
 
 _MAX_GAP_MS: Final = 9 * 366 * 86_400_000
 """Two leap days can be eight years apart."""
@@ -23,6 +25,21 @@ SET_INTERVAL: Final = Sql.write("""
     UPDATE mqlite_jobs SET previous_scheduled_for = :start, scheduled_for = :due_at, schedule_timezone = :timezone
      WHERE seq = :seq
 """)
+
+
+@operation()
+def create_schedule(
+    target: str, config: ScheduleConfig, max_bytes: int, predecessor: schedules.ScheduleRef
+) -> OperationSteps[Schedule]:
+    """Creates a schedule whose intervals continue those of `predecessor`, if that exists. So a task
+    that is renamed or moved leaves no gap."""
+    created = yield from schedules.create(target, config, max_bytes).create_steps()
+    if predecessor.name:
+        with suppress(NotFound):
+            replaced = yield from schedules.require_schedule(predecessor)
+            now: int = yield GET_TIME
+            yield from set_end(created, (yield from find_start(replaced, now + 1)))
+    return created
 
 
 def last_due_time(schedule: Schedule, earliest: int, latest: int) -> int:

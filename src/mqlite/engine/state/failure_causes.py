@@ -32,7 +32,7 @@ _MAX_TYPE_CHARS: Final = 100
 IS_RETRYING_SQL: Final = (
     "{m}failure_count > 0 AND {m}state <> 'dead_lettered' AND {m}has_recovered = 0"
 )
-"""The condition that a message has failed, and has not waited or snoozed since. It is that of the
+"""The condition that a message has failed, and has made no progress since. It is that of the
 index `mqlite_messages_retrying`. Format it with the table's prefix, such as `m="m."`."""
 JOIN_LATEST_FAILURE: Final = f"""
     LEFT JOIN mqlite_failures AS f ON f.id = (
