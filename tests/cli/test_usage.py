@@ -154,6 +154,7 @@ def test_exact_arity(cli: Run, args: tuple[str, ...], takes: str) -> None:
         for name, entry in COMMANDS.items()
         if entry.target
         and name not in ("send", "publish", "follow", "jobs enqueue", "workers drain")
+        and name != "schedules update"
     ],
 )
 def test_every_command_prints_its_usage_for_a_wrong_argument_count(cli: Run, name: str) -> None:

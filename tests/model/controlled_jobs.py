@@ -99,6 +99,8 @@ class ControlledJobModel(WaitingJobModel):
         job = super()._some_job(*args, **options)
         body = json.dumps({"kwargs": {"a": job.id}}).encode()
         subject, properties = self.random.choice("stu"), self.random.choice(PROPERTIES)
+        if job.id in self.jobs:  # Another task may not use the id.
+            subject = self.jobs[job.id].given.message.subject
         print("  ", subject, properties)
         message = replace(job.message, subject=subject, body=body, properties={**properties})
         return replace(job, message=message)

@@ -59,6 +59,8 @@ class Expected:
     seq_number: int = 0
     enqueued_at: int = 0
     debounced: bool = False
+    turn_key: str = ""
+    """Debounced jobs with the same one, and no limit or group of their own, run one at a time."""
     redriven: bool = False
     attempts: int = 0
     expires: int = 0
@@ -406,6 +408,11 @@ class JobModel:
             earlier.body, earlier.debounced = given.message.body, True
             earlier.due = due
             self._start(earlier)
+        else:
+            return
+        job = earlier or self.jobs[given.id]
+        if given.debounce_ms and not (job.given.limit or job.given.message.group_id):
+            job.turn_key = job.turn_key or f"{given.queue} {given.unique}"
 
     def _has_successor(self, job: Expected) -> bool:
         if job.after or not (job.debounced or job.unique):
@@ -488,6 +495,9 @@ class JobModel:
         return bool(job.given.message.group_id) and job.given.message.group_id in running
 
     def _may_start(self, job: Expected) -> bool:
+        if job.turn_key and not job.was_deferred:
+            jobs = [each for each in self.jobs.values() if each.turn_key == job.turn_key]
+            return not any(each.state == "running" or each.was_deferred for each in jobs)
         if not (limit := job.given.limit) or job.was_deferred:
             return True
         jobs = self._under(limit)
@@ -536,7 +546,8 @@ class JobModel:
             elif (state, job.state) == ("blocked", "parked"):
                 state = "parked"
             assert (state, real.queue, real.attempts) == (job.state, job.queue, job.attempts), name
-            assert real.limit_key == (job.given.limit.key if job.given.limit else ""), name
+            limit_key = job.given.limit.key if job.given.limit else ""
+            assert bool(real.limit_key) if job.turn_key else real.limit_key == limit_key, name
             job.seq_number = real.seq_number
         self._compare_limits(found, held)
 

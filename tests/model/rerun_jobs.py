@@ -82,6 +82,7 @@ class RerunJobModel(ControlledJobModel):
         assert self._may_run_again(job, kept)
         self._note_enqueued([given], [real])
         new = self.jobs[new_id]
+        new.turn_key = job.turn_key
         for key, value in kept:
             (new.waits if key in job.waits else new.values)[key] = value
         new.has_steps = any(kind != "signal" for (kind, _), _ in kept)

@@ -24,9 +24,9 @@ from mqlite.cli.parsing.parameter_types import DURATION, Integer, OneOf
 from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time
-from mqlite.errors import MqliteError
+from mqlite.errors import MqliteError, NotFound
 from mqlite.queue import MQ
-from mqlite.requests.base import run_requests
+from mqlite.requests.base import add_similar_names, run_requests
 from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE, GetSchedule
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import OutJob
@@ -190,7 +190,11 @@ def update(
     settings = _settings_from_options(body_words, queue, option_values)
     with session.connect() as mq:
         job = settings.get("job")
-        stored = run_requests(mq, GetSchedule(queue=job.queue if job else queue, name=name))
+        try:
+            stored = mq.do(GetSchedule(queue=job.queue if job else queue, name=name))
+        except NotFound as error:
+            run_requests(mq, add_similar_names(mq, error))
+            raise
         schedule = mq.update_schedule(
             name,
             queue=stored.queue,

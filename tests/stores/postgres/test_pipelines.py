@@ -19,7 +19,7 @@ __all__ = ["mq", "url"]
 
 KINDS = {
     "unique": (lambda key: {"unique": key}, 6, 1),
-    "debounce": (lambda key: {"unique": "key", "debounce": "1s"}, 6, None),
+    "debounce": (lambda key: {"unique": "key", "debounce": "1s"}, 8, None),
     "full": (lambda key: {"limit": ONE}, 6, 9),
     "free": (lambda key: {"limit": mqlite.limit(key, concurrency=1)}, 7, 6),
     "rate": (lambda key: {"limit": mqlite.limit("key", rate=100)}, 7, 6),
