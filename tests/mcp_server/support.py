@@ -89,7 +89,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
         "workflow": "a",
         "jobs_only": True,
         "action": "retry",
-        "restore": True,
+        "restore": False,
         "group": "g",
         "queue": "q",
         "task": "t",

@@ -59,7 +59,7 @@ def test_an_old_worker_leaves_new_schedules_alone_and_a_rollback_restores_its_ow
     assert schedules() == {"changed": "0 0 2 1 *", **added}
     start("old")
     site.until("start", "old", 3)
-    assert schedules() == {"changed": "0 0 1 1 *"}
+    assert schedules() == {"changed": "0 0 1 1 *", **added}  # The new worker still runs.
 
 
 def write_release(folder, name):

@@ -103,7 +103,7 @@ def make_app(location, database="", folder="."):
     def warns() -> int:
         task = current_task()
         task.restore("rows")
-        task.checkpoint("rows", {1: 2})
+        task.checkpoint("rows", (1, 2))
         return os.getpid()
 
     @app.task(name="blocks", retries=0)

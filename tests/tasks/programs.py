@@ -52,7 +52,7 @@ def generate(seed, is_async):
             case "sleep":
                 return call("sleep", f"{name}, {rng.choice([0, 60])}")
             case "signal":
-                return call("wait_signal", f"{rng.choice(['sent', 'never'])!r}, 60")
+                return call("wait_signal", rng.choice([f'"sent " + {name}', "'never'"]) + ", 60")
             case "gather":
                 shuffle = f"names = services.shuffled({name} + each for each in 'abc')"
                 gather = call("gather", f"{name}, map(services.child, names)")

@@ -93,8 +93,9 @@ def end_waits(app, jobs):
         return
     signaled = False
     for job in jobs:
-        if ("sent", "waiting") in [(step.name, step.state) for step in app.mq.list_steps(job.id)]:
-            signaled = job.signal("sent", "yes")
+        for step in app.mq.list_steps(job.id):
+            if step.name.startswith("sent") and step.state == "waiting":
+                signaled = job.signal(step.name, "yes")
     if not signaled:
         testing.later(app, 60)
 

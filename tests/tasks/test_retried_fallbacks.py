@@ -1,4 +1,4 @@
-"""A retry after a fallback keeps the branch of a strict job, and is reported for any other."""
+"""A retry after a fallback keeps the branch if the error is final, and is otherwise reported."""
 
 import asyncio
 import re
@@ -76,8 +76,9 @@ def test_a_job_never_pays_twice_silently(app, caplog, shape, ending, strict):
         assert_refused(job, "'invoice'")
         job.retry()
     job.result()
-    assert calls == ["card", "invoice", "card"][: 3 - strict]
-    assert ["'invoice'" in text for text in reports(job, caplog)] == ([] if strict else [True] * 2)
+    is_final = strict or (ending is OSError and shape not in ("providers", "flag"))
+    assert calls == ["card", "invoice", "card"][: 3 - is_final]
+    assert ["'invoice'" in text for text in reports(job, caplog)] == [True] * 2 * (not is_final)
 
 
 @pytest.mark.parametrize("rejects", [False, True])

@@ -211,7 +211,7 @@ def test_a_stored_error_imports_nothing_and_is_always_an_exception(app):
 
 @pytest.mark.parametrize("ending", [ValueError(), mqlite.Retry(), mqlite.Snooze(1)])
 @pytest.mark.parametrize("end", [throw, lambda outcome: outcome])
-def test_the_tasks_own_failure_clears_handled_errors_with_a_warning(
+def test_only_a_requested_retry_clears_an_error_that_has_a_fallback(
     app, calls, caplog, ending, end
 ):
     endings = [ending]
@@ -221,8 +221,9 @@ def test_the_tasks_own_failure_clears_handled_errors_with_a_warning(
         return end(endings.pop()) if endings else None
 
     run(app, flow, retries=1)
-    assert calls == ["first", "second", "first"]
-    assert re.search("'first'.*'second'.*Reject.*on_failure", caplog.text)
+    is_requested = not isinstance(ending, ValueError)
+    assert calls == ["first", "second", "first"][: 2 + is_requested]
+    assert bool(re.search("'first' ran again.*'second'", caplog.text)) == is_requested
 
 
 def test_a_fallback_stays_when_a_later_step_or_wait_fails(app, calls, caplog):
@@ -253,7 +254,9 @@ def test_a_failed_fallback_lets_the_retry_start_with_the_first_choice(app, calls
 
 
 @pytest.mark.parametrize("rejects", [False, True])
-def test_a_compensation_needs_reject(app, calls, caplog, rejects):
+def test_a_first_step_is_retried_after_its_fallback_unless_the_task_rejects(
+    app, calls, caplog, rejects
+):
     def flow():
         try:
             calls.step("ship", 1)
@@ -266,7 +269,7 @@ def test_a_compensation_needs_reject(app, calls, caplog, rejects):
     with suppress(mqlite.JobFailed):
         run(app, flow, retries=1)
     assert calls == ["ship", "refund", "ship"][: 3 - rejects]
-    assert ("although step 'refund'" in caplog.text) != rejects
+    assert "although" not in caplog.text
 
 
 @pytest.mark.parametrize("which", [0, -1])
@@ -403,7 +406,8 @@ def test_a_failure_is_stored_after_the_transaction_of_a_hook(on_file, calls):
         calls.step("book", on=db)
         with pytest.raises(mqlite.InTransaction, match="on="):
             calls.step("outside")
-        assert current_task().attempt == 2
+        if current_task().attempt == 1:
+            raise mqlite.Retry
 
     with closing(sqlite3.connect(path)) as db:
         run(app, flow, retries=1)

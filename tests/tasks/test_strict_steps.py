@@ -19,8 +19,8 @@ from tasks.library_errors import SECRET, Account, Quiet, Refused, throw
 class Shop:
     """Pays by invoice if the card fails. Its handler reads a function, which cannot be stored."""
 
-    def __init__(self, failures=1):
-        self.calls, self.failures = [], failures
+    def __init__(self, failures=1, in_handler=True):
+        self.calls, self.failures, self.in_handler = [], failures, in_handler
         self.read = lambda error: error.args[0]()
 
     def card(self):
@@ -31,10 +31,12 @@ class Shop:
     def pay(self, on=None):
         task = current_task().using(on=on)
         try:
-            task.step("card", self.card)
+            return task.step("card", self.card)
         except LookupError as error:
             self.read(error)
-            task.step("invoice", self.calls.append, "invoice")
+            if self.in_handler:
+                return task.step("invoice", self.calls.append, "invoice")
+        return task.step("invoice", self.calls.append, "invoice")
 
     def checkout(self):
         self.pay()
@@ -45,11 +47,15 @@ class Shop:
             self.checkout()
 
     async def checkout_async(self):
-        task = current_task()
+        task, needs_invoice = current_task(), False
         try:
             await task.astep("card", self.card)
         except LookupError as error:
             self.read(error)
+            needs_invoice = not self.in_handler
+            if self.in_handler:
+                await task.astep("invoice", self.calls.append, "invoice")
+        if needs_invoice:
             await task.astep("invoice", self.calls.append, "invoice")
         await task.asleep("settle", 1)
 
@@ -71,7 +77,7 @@ def assert_refused(job, reason="change the handler"):
 @pytest.mark.parametrize("flow", ["checkout", "checkout_async"])
 @pytest.mark.parametrize("failures", [1, 9])
 def test_a_step_that_succeeds_after_its_fallback_is_reported(app, caplog, flow, failures):
-    job = enqueue(app, getattr(Shop(failures), flow), keep_arguments=False)
+    job = enqueue(app, getattr(Shop(failures, in_handler=False), flow), keep_arguments=False)
     job.result()
     logged = "".join(each.message for each in caplog.records if each.levelname == "ERROR")
     for text in logged, job.status().warning:
@@ -88,7 +94,7 @@ def test_the_report_reaches_every_store(way, tmp_path, monkeypatch):
         )
     try:
         with testing.open_app(app, world.handle):
-            job = enqueue(app, Shop().checkout)
+            job = enqueue(app, Shop(in_handler=False).checkout)
             job.result()
             assert "'invoice'" in world.mq.get_job(job.id).warning
     finally:
@@ -97,7 +103,7 @@ def test_the_report_reaches_every_store(way, tmp_path, monkeypatch):
 
 
 def test_the_report_is_stored_in_the_steps_transaction_and_outlasts_a_retry(tmp_path):
-    app, shop, path = mqlite.App(retries=0), Shop(), tmp_path / "app.db"
+    app, shop, path = mqlite.App(retries=0), Shop(in_handler=False), tmp_path / "app.db"
 
     def flow():
         with closing(sqlite3.connect(path)) as db, db:
@@ -118,8 +124,9 @@ def test_the_report_is_stored_in_the_steps_transaction_and_outlasts_a_retry(tmp_
 @pytest.mark.parametrize(
     "flow", ["checkout", "checkout_async", "catch_everything", "in_task_group"]
 )
-def test_a_strict_job_fails_and_continues_with_corrected_code(flow):
-    app, shop = mqlite.App(strict_steps=True), Shop()
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_job_that_needs_a_final_error_fails_and_continues_with_corrected_code(flow, strict):
+    app, shop = mqlite.App(strict_steps=strict), Shop()
     with testing.open_app(app):
         job = enqueue(app, getattr(shop, flow))
         for _ in range(2):
@@ -280,7 +287,7 @@ def test_a_strict_job_retries_a_failed_step_but_keeps_its_fallback(app):
 def test_every_cause_has_its_text():
     """mypy checks the keys of these tables, but does not notice a missing one."""
     assert {*step_warnings._TEXT_BY_CAUSE} == {*get_args(step_warnings.WarningCause)}
-    assert {*step_warnings._STRICT_REMEDY_BY_CAUSE} == {*get_args(step_warnings.RerunCause)}
+    assert {*step_warnings._REMEDY_BY_CAUSE} == {*get_args(step_warnings.RerunCause)}
 
 
 def test_the_option_must_be_a_bool():
