@@ -163,7 +163,9 @@ def test_the_site_works_and_no_process_imports_redis(tmp_path, database):
 
     with ExitStack() as stack:
         # By default, daphne drops a handshake that takes 5 seconds, as it can on a busy machine.
-        daphne = f"daphne -p {port} --websocket_connect_timeout -1 shop.web:application"
+        daphne = (
+            f"daphne -p {port} --websocket_connect_timeout {PATIENCE_S:.0f} shop.web:application"
+        )
         for command in [*next(pages.shell(PAGE)), daphne]:
             if command.startswith("python manage.py"):
                 subprocess.run(command.split(), check=True, timeout=PATIENCE_S, **place)
