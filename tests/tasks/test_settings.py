@@ -22,11 +22,13 @@ def sync(tenant: str, region: str = "eu") -> None: ...
 @pytest.mark.parametrize(
     "key", ["tenant", "tenant:region", "tenant.id", "t-$tenant", "%(tenant)s", "t:{{tenant}}"]
 )
-def test_a_constant_key_that_names_a_parameter_is_warned_of(key):
-    for options in {"unique": key}, {"limit": mqlite.limit(key, concurrency=1)}:
-        with pytest.warns(UserWarning, match=r"one constant key.*'\{tenant\}'") as caught:
-            mqlite.App().task(sync, **options)
-        assert caught[0].filename == __file__
+def test_a_constant_key_that_names_a_parameter_is_reported(key):
+    problem = r"one constant key.*'\{tenant\}'"
+    with pytest.raises(mqlite.InvalidArgument, match=problem):
+        mqlite.App().task(sync, unique=key)
+    with pytest.warns(UserWarning, match=problem) as caught:
+        mqlite.App().task(sync, limit=mqlite.limit(key, concurrency=1))
+    assert caught[0].filename == __file__
 
 
 def test_other_constant_keys_are_accepted_quietly(app):
@@ -34,8 +36,8 @@ def test_other_constant_keys_are_accepted_quietly(app):
     assert [task.enqueue(name).duplicate for name in "ab"] == [False, True]
 
 
-def test_a_template_given_to_using_is_warned_of(app):
-    with pytest.warns(UserWarning, match="not a template"):
+def test_a_template_given_to_using_is_refused(app):
+    with pytest.raises(mqlite.InvalidArgument, match="not a template"):
         app.task(sync).using(unique="sync:{tenant}")
 
 

@@ -78,13 +78,14 @@ def test_each_wait_after_a_timeout_has_its_own_deadline(app):
             task.wait_signal("approved", timeout=0)
         for day in (1, 2):
             try:
-                task.wait_signal("approved", timeout="1d")
+                answer = task.wait_signal("approved", timeout="1d")
                 break
             except TimeoutError:
                 task.step(f"remind {day}", reminders.append, day)
-        answer = task.wait_signal("approved", timeout="1h")
+        else:
+            answer = task.wait_signal("approved", timeout="1h")
         task.sleep("pause", "1m")
-        return answer, task.wait_signal("approved")
+        return answer, task.wait_signal("approved", timeout=0)
 
     def after(duration):
         testing.later(app, duration)
