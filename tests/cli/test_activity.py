@@ -143,3 +143,17 @@ def test_the_console_runs_while_an_application_has_the_database_open(store: str,
                 finally:
                     console.terminate()
             assert console.returncode == 0
+
+
+@pytest.mark.parametrize(("action", "outcome"), [("cancel", "canceled"), ("delete", "deleted")])
+def test_an_action_on_an_error_spares_a_job_that_has_recovered(ok, mq, action, outcome):
+    mq.create_queue("q")
+    for id_, delay in ("failing", "1h"), ("recovered", 0):
+        mq.enqueue("q", id=id_)
+        mq.receive("q")[0].abandon(error="bank is down", delay=delay)
+    [held] = mq.receive("q")
+    mq.abandon("q", *held.lease, delay="1h", snooze=True)
+    before = mq.get_job("recovered")
+    assert ok("jobs", "list", "--error", "bank").count("\n") == 1
+    assert ok("bulk", action, "--error", "bank").endswith(f" {outcome}=1\n")
+    assert mq.get_job("recovered") == before

@@ -26,3 +26,17 @@ def test_a_worker_is_drained(agent: Agent, mq: Embedded) -> None:
     mq.do(Heartbeat(worker=WorkerReport(id="w")))
     agent.ok("drain_worker", id="w")
     assert agent.ok("list_workers")["workers"][0]["state"] == "draining"
+
+
+def test_deleting_a_failure_group_spares_a_job_that_has_recovered(
+    agent: Agent, mq: Embedded
+) -> None:
+    mq.create_queue("q")
+    for id_, delay in ("failing", "1h"), ("recovered", 0):
+        mq.enqueue("q", id=id_)
+        mq.receive("q")[0].abandon(error="bank is down", delay=delay)
+    [held] = mq.receive("q")
+    mq.abandon("q", *held.lease, delay="1h", snooze=True)
+    [group] = agent.ok("list_failure_groups")["groups"]
+    assert agent.ok("bulk_step", action="delete", group=group["id"])["count"] == 1
+    assert [job.id for job in mq.list_jobs()] == ["recovered"]

@@ -9,6 +9,7 @@ import sqlite3
 import traceback
 from collections.abc import Callable
 from contextlib import closing
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ import pytest
 
 import mqlite
 from contract.test_job_events import emit
+from mqlite import testing
 from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
@@ -378,3 +380,33 @@ def test_an_invalid_source_creates_no_target(
     with pytest.raises(MqliteError, match=r"does not exist|holds no queue|mqlite migrate"):
         copy(file, file.with_name("new.db"))
     assert not file.with_name("new.db").exists()
+
+
+@pytest.mark.slow
+def test_a_copied_job_continues_with_the_types_of_its_values(file: Path) -> None:
+    row = {7: Decimal("1.50")}
+
+    def price(argument):
+        stored = mqlite.current_task().step("read", lambda: argument)
+        mqlite.current_task().wait_signal("approved")
+        return [argument, stored]
+
+    def work(database, action):
+        with mqlite.open(database) as mq:
+            app = mqlite.App(mq)
+            task = app.task(price, name="price")
+            app.prepare()
+            job = action(task)
+            testing.work(mq, app._build_workers())
+            return job.status().state == "completed" and job.result(0)
+
+    def approve(task):
+        job = task.get_job("order")
+        job.signal("approved")
+        return job
+
+    assert not work(file, lambda task: task.using(id="order").enqueue(row))
+    copy(file, server := postgres.fresh_schema())
+    assert work(server, approve) == [row, row]
+    copy(server, back := file.with_name("back.db"))
+    assert work(back, lambda task: task.get_job("order")) == [row, row]
