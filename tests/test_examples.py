@@ -86,10 +86,9 @@ def test_an_examples_own_tests(example) -> None:
     assert ran.returncode == 0, ran.stdout
 
 
-@pytest.mark.parametrize(("page", "example"), [("tutorial", "shop"), ("events", "orders")])
-def test_a_guide_shows_its_example_as_it_is(page, example) -> None:
-    code = "\n".join(file.read_text() for file in (EXAMPLES / example).glob("*.py"))
-    shown = re.findall(r"^```python\n(.*?)^```$", pages.text(f"docs/{page}.md"), re.M | re.S)
+def test_the_tutorial_shows_its_example_as_it_is() -> None:
+    code = "\n".join(file.read_text() for file in (EXAMPLES / "shop").glob("*.py"))
+    shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tutorial.md"), re.M | re.S)
     assert len(shown) >= 5
     assert [part for part in shown if part not in code] == []
 
@@ -129,7 +128,7 @@ def test_the_shop_runs_with_two_web_processes_and_a_worker(start: Start) -> None
 
 @pytest.mark.parametrize("through_broker", [False, True])
 def test_the_order_system_with_real_workers(start, tmp_path, through_broker):
-    """As in the guide: on the shop's file, and with a relay, a broker and a key for each service."""
+    """On the shop's file, and with a relay, a broker and a key for each service."""
     python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES), PYTHONUNBUFFERED="1")
 
     def run(*command, **environment):
@@ -196,7 +195,7 @@ def test_the_order_system_with_real_workers(start, tmp_path, through_broker):
 
 
 def test_the_order_system_on_postgresql(start, tmp_path):
-    """As in the guide: the orders and the queue share a database, in different schemas."""
+    """The orders and the queue share a database, in different schemas."""
     psycopg = pytest.importorskip("psycopg")
     python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES), PYTHONUNBUFFERED="1")
     name = f"shop_{uuid4().hex}"
@@ -502,12 +501,6 @@ def test_the_django_worker_names_the_backends(start: Start) -> None:
     worker = start(sys.executable, manage, "mqlite_worker", "--backend", "other")
     until_said(worker, "error: TASKS has no mqlite backend named 'other'; it has: default")
     assert worker.wait(PATIENCE_S) == 1
-
-
-def test_the_guide_to_tenants_shows_the_translator_as_it_is() -> None:
-    source = "\n".join(file.read_text() for file in (EXAMPLES / "translator").glob("*.py"))
-    shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tenants.md"), re.M | re.S)
-    assert [part in source for part in shown] == [True] * 6
 
 
 def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, monkeypatch) -> None:

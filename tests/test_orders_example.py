@@ -120,7 +120,7 @@ def test_odd_events_are_recorded_and_stop_only_their_own_customer(orders, mq):
 
 
 def test_the_guides_command_drops_one_event(orders, command):
-    typed = re.search(r"`mqlite (purge-dlq .*?)`", pages.text("docs/events.md"))[1]
+    typed = re.search(r"`mqlite (purge-dlq .*?)`", pages.text("docs/concepts.md"))[1]
     with mqlite.open("shop.db") as mq:
         orders.prepare.prepare(mq)
         for customer in ("ada", "bob"):

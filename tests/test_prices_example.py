@@ -175,9 +175,8 @@ def shown_code(*sections):
 
 def test_the_guide_shows_the_example_as_it_is():
     code = "\n".join(file.read_text() for file in (EXAMPLES / "prices").glob("*.py"))
-    shown = shown_code("Forward from an outbox", "A cache in each process", "A page that resumes")
-    shown = [part for part in shown if not part.startswith("# ")]  # Those are files of their own.
-    assert len(shown) == 5
+    shown = shown_code("Forward from an outbox")
+    assert len(shown) == 2
     assert [part for part in shown if part not in code] == []
 
 

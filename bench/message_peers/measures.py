@@ -87,7 +87,7 @@ class Trial(NamedTuple):
         return [self.count / took]
 
     async def events(self, publishers=16, size=1):
-        """The system of docs/events.md. Another process publishes while the subscribers consume."""
+        """The system of examples/orders. Another process publishes while the subscribers consume."""
         if not hasattr(self.client, "create_system"):
             return []
         await self.client.create_system(route := Route(self.name, 3, CUSTOMERS))

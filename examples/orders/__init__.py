@@ -1,4 +1,4 @@
-"""An order system: a shop publishes events, and three services subscribe. See docs/events.md.
+"""An order system: a shop publishes events, and three services subscribe. See docs/examples.md.
 
 cd examples
 python -m orders.prepare shop.db

@@ -1,4 +1,4 @@
-"""A service in which tenants share one slow, rate-limited API. See docs/tenants.md.
+"""A service in which tenants share one slow, rate-limited API. See docs/examples.md.
 
 In the root of a clone:
 

@@ -29,7 +29,9 @@ def program(tmp_path, monkeypatch):
 @pytest.mark.costly
 def test_the_page_runs(program):
     port = free_port()
-    text = pages.text(PAGE).replace("6754", str(port))
+    # test_programs.py runs the rest of the page, and skips the block that needs this broker.
+    text, _ = pages.text(PAGE).split("## A topic with a subscriber")
+    text = text.replace("6754", str(port)).replace("```pycon\n", "```pycon run\n")
     embedded, variables, command, remote = re.split(r"```bash\n(.*) (mqlite .*)\n```", text)
     program.run(embedded, PAGE)
     environment = os.environ | dict(each.split("=") for each in variables.split())
@@ -38,6 +40,7 @@ def test_the_page_runs(program):
     program.stack.callback(broker.kill)
     eventually(lambda: is_listening(port))
     program.run(remote, PAGE)
+    assert program.names["mq"].remote
 
 
 def is_listening(port):

@@ -13,7 +13,7 @@ from .runner import Guide, Program, TasksModule, WorkerGuide
 DOCS = sorted(path.relative_to(pages.ROOT).as_posix() for path in pages.ROOT.glob("docs/**/*.md"))
 GUIDES = {
     "docs/jobs.md": Guide,
-    "docs/messages.md": TasksModule,
+    "docs/first-queue.md": TasksModule,
     "docs/rate-limits.md": Guide,
     "docs/retries.md": Guide,
     "docs/schedules.md": Guide,
@@ -22,7 +22,6 @@ GUIDES = {
     "docs/steps.md": Guide,
     "docs/task-reference.md": Guide,
     "docs/tasks.md": Guide,
-    "docs/tenants.md": Guide,
     "docs/transactions.md": Guide,
     "docs/unique-jobs.md": Guide,
     "docs/workers.md": WorkerGuide,

@@ -1,4 +1,4 @@
-"""docs/python.md against the package: its operations, attributes and errors."""
+"""docs/python.md and the docstrings that it refers to, against the package: its operations, attributes and errors."""
 
 from __future__ import annotations
 
@@ -43,16 +43,14 @@ def test_every_setting_is_named() -> None:
     assert set(QueueSettings.__annotations__) <= set(named)
 
 
-def test_every_option_is_named() -> None:
-    table = pages.rows(pages.section(PAGE, "Opening"))
-    named = [name for row in table for name in pages.quoted(row[0])]
-    assert sorted(named) == sorted(OpenOptions.__annotations__)
+def test_the_reference_describes_every_option() -> None:
+    heads = re.findall(r"^ *- (`.*?`):", mqlite.open.__doc__ or "", re.MULTILINE)
+    assert sorted(pages.quoted(" ".join(heads))) == sorted(OpenOptions.__annotations__)
 
 
-def test_every_error_is_named_and_no_other() -> None:
-    table = pages.rows(pages.section(PAGE, "Errors"))
-    named = {name for row in table for name in re.findall(r"`([A-Z]\w+)`", row[0])}
+def test_the_reference_describes_every_error_and_no_other() -> None:
+    named = re.findall(r"autoexception:: mqlite\.(\w+)", pages.text("docs/api/errors.md"))
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type)]
     raised = {kind.__name__ for kind in kinds if issubclass(kind, errors.MqliteError)}
-    assert named == raised - {"MqliteError"} | {"ValueError"}
-    assert all(hasattr(mqlite, name) for name in raised)
+    assert set(named) == raised
+    assert all(getattr(mqlite, name).__doc__ for name in raised)

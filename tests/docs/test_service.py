@@ -1,13 +1,12 @@
-"""The guide to a service runs as written, from an empty folder to a worker on either database."""
+"""The commands of examples/service run as written, up to a worker on either database."""
 
+import ast
 import json
 import re
 import shlex
 import sqlite3
 import sys
 from contextlib import closing
-from importlib.metadata import distribution
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -16,6 +15,9 @@ from support.external import free_port
 
 from . import pages
 from .projects import new_database, run_blocks
+
+EXAMPLE = pages.ROOT / "examples/service"
+INSTRUCTIONS = ast.get_docstring(ast.parse((EXAMPLE / "shop/__init__.py").read_text()))
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,19 +28,16 @@ pytestmark = [
 @pytest.fixture(params=["postgres", "sqlite"])
 def url(request):
     if request.param == "sqlite":
-        yield re.search(r"`(sqlite\+.*?)`", pages.text("docs/service.md"))[1]
+        yield re.search(r"`(sqlite\+.*?)`", INSTRUCTIONS)[1]
         return
     with new_database() as url:
         yield url
 
 
-def test_every_block_runs(url, tmp_path):
-    text = pages.text("docs/service.md").replace("8000", str(free_port()))
-    (_, setup), *blocks = re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    # This environment stands in for the one that the first block installs.
-    for package in shlex.split(re.search(r"pip install (.*)", setup)[1]):
-        assert distribution(Path(package.partition("[")[0]).name)
-    folder = tmp_path / "empty"
+def test_every_command_runs(url, tmp_path):
+    commands = INSTRUCTIONS.split("\n\n")[-1].replace("8000", str(free_port()))
+    blocks = [("bash", f"cp -R {shlex.quote(str(EXAMPLE))}/. .\n{commands}\n")]
+    folder = tmp_path / "copy"
     setting = url.replace("postgresql:", "postgresql+asyncpg:")
     assert "2 passed" in run_blocks(blocks, folder, DATABASE_URL=setting)
 

@@ -19,7 +19,6 @@ import pytest
 import yaml
 
 import mqlite
-from docs import pages
 from mqlite import __version__
 from ops.test_deployment import OPS, ROOT
 from support import cluster, external
@@ -172,14 +171,9 @@ def test_the_brokers_image_becomes_healthy_and_stops_on_sigterm(
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """The project of docs/service.md, prepared as docs/deployment.md says."""
+    """The project of examples/service, prepared as docs/deployment.md says."""
     folder = tmp_path / "project"
-    (folder / "shop").mkdir(parents=True)
-    alembic = [sys.executable, "-m", "alembic", "init", "--template=async", "migrations"]
-    subprocess.run(alembic, cwd=folder, check=True)
-    guide = pages.text("docs/service.md")
-    for text, name in re.findall(r"(?s)```python\n(# ((?:shop|migrations)/\S+)\n.*?)```", guide):
-        (folder / name).write_text(text)
+    shutil.copytree(ROOT / "examples/service", folder)
     (folder / "requirements.txt").write_text("sqlalchemy[asyncio]\nasyncpg\nalembic\n")
     shutil.copy(OPS / "worker/Dockerfile", folder)
     wheel = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", str(ROOT)]
