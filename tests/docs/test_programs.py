@@ -13,12 +13,12 @@ from .runner import Guide, Program, TasksModule, WorkerGuide
 DOCS = sorted(path.relative_to(pages.ROOT).as_posix() for path in pages.ROOT.glob("docs/**/*.md"))
 GUIDES = {
     "docs/jobs.md": Guide,
+    "docs/live.md": Guide,
     "docs/messages.md": TasksModule,
     "docs/rate-limits.md": Guide,
     "docs/retries.md": Guide,
     "docs/schedules.md": Guide,
     "docs/step-errors.md": Guide,
-    "docs/step-reference.md": Guide,
     "docs/steps.md": Guide,
     "docs/task-reference.md": Guide,
     "docs/tasks.md": Guide,
