@@ -14,11 +14,11 @@ DOCS = sorted(path.relative_to(pages.ROOT).as_posix() for path in pages.ROOT.glo
 GUIDES = {
     "docs/jobs.md": Guide,
     "docs/first-queue.md": TasksModule,
+    "docs/live.md": Guide,
     "docs/rate-limits.md": Guide,
     "docs/retries.md": Guide,
     "docs/schedules.md": Guide,
     "docs/step-errors.md": Guide,
-    "docs/step-reference.md": Guide,
     "docs/steps.md": Guide,
     "docs/task-reference.md": Guide,
     "docs/tasks.md": Guide,
