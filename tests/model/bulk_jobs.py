@@ -1,4 +1,4 @@
-"""The job model, with the bulk actions of docs/bulk-actions.md and the repairs of the guides."""
+"""The job model, with the bulk actions of docs/incidents.md and the repairs of the guides."""
 
 from msgspec.structs import replace
 

@@ -110,7 +110,7 @@ def test_a_record_is_withheld_if_a_filter_fails(app, handler):
 
 
 def test_the_manuals_recipe_keeps_the_lines_of_loguru(app, caplog):
-    page = (Path(__file__).parents[2] / "docs/activity.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/troubleshooting.md").read_text(encoding="utf-8")
     [recipe] = [code for code in re.findall(r"(?s)```python\n(.*?)```", page) if "loguru" in code]
     exec(recipe, names := {})
     logger = names["logger"]
