@@ -1,1 +1,1 @@
-"""Each mistake in `docs/production.md` that no other test shows, next to its remedy."""
+"""Each mistake that the manual warns of and no other test shows, next to its remedy."""
