@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import re
+from typing import Any
 
 import pytest
 
 from mqlite import errors
+from mqlite.broker.rpc_openapi import openapi_json
 from mqlite.requests.settings import ConfigFields
 from mqlite.requests.settling import Abandon, Reject, Settlement
-from mqlite.types.jobs import Job, Limit, OutJob
+from mqlite.types.jobs import Limit, OutJob
 from mqlite.types.keys import AccessKey
 from mqlite.types.messages import PeekedMessage
 from mqlite.wire.contract import RPC_BY_PATH
@@ -19,7 +22,8 @@ from . import pages
 PAGE = "docs/http.md"
 LISTED_BY_NAME = [
     f"/mqlite.v1.{service}/{method}"
-    for service, methods in pages.rows(pages.section(PAGE, "Supporting operations"))
+    for row in pages.rows(pages.section(PAGE, "Other operations").partition("\nThese return")[0])
+    for service, methods in zip(("QueueService", "AdminService"), row[1:], strict=True)
     for method in pages.quoted(methods)
 ]
 
@@ -28,17 +32,32 @@ def documented() -> dict[str, tuple[list[str], list[str]]]:
     """The request and response fields of every path; "as X" stands for those of X."""
     table: dict[str, tuple[list[str], list[str]]] = {}
     for service in ("QueueService", "AdminService", "AuthService"):
-        for path, request, answer in pages.rows(pages.section(PAGE, service)):
+        for method, request, answer in pages.rows(pages.section(PAGE, service)):
             fields = pages.quoted(request)
             if request.startswith("as "):
                 name = request.removeprefix("as ")
                 fields = table[f"/mqlite.v1.{service}/{name}"][0]
-            table[pages.quoted(path)[0]] = fields, pages.quoted(answer)
+            table[f"/mqlite.v1.{service}/{pages.quoted(method)[0]}"] = fields, pages.quoted(answer)
     return table
 
 
 def test_every_route_is_documented_and_no_other() -> None:
     assert sorted([*documented(), *LISTED_BY_NAME]) == sorted(RPC_BY_PATH)
+
+
+def test_the_openapi_document_has_the_fields_that_the_page_leaves_to_it() -> None:
+    document = json.loads(openapi_json())
+
+    def fields(body: Any) -> set[str]:
+        name = body["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2]
+        return set(document["components"]["schemas"][name]["properties"])
+
+    for path, rpc in RPC_BY_PATH.items():
+        operation = document["paths"][path]["post"]
+        assert fields(operation["requestBody"]) == {*rpc.request_type.__struct_encode_fields__}
+        assert fields(operation["responses"]["200"]) == {
+            *rpc.response_type.__struct_encode_fields__
+        }
 
 
 def test_every_path_of_the_page_exists() -> None:
@@ -94,9 +113,9 @@ def test_fields_of_a_key() -> None:
     assert pages.quoted(described[1]) == list(AccessKey.__struct_fields__)
 
 
-def test_fields_of_jobs() -> None:
+def test_fields_of_a_new_job() -> None:
     named = pages.quoted(pages.section(PAGE, "Jobs"))
-    assert {name for kind in (Job, OutJob, Limit) for name in kind.__struct_fields__} <= {*named}
+    assert {name for kind in (OutJob, Limit) for name in kind.__struct_fields__} <= {*named}
 
 
 def test_the_error_table_lists_every_error() -> None:
