@@ -173,6 +173,45 @@ def test_runs_by_hand_change_no_interval(app, mq, world, work):
     ]
 
 
+def test_the_children_of_a_job_started_by_hand_get_its_time_zone(app, work):
+    child = app.task(lambda: current_task().scheduled_for.isoformat(), name="child")
+
+    @app.task(cron="0 2 * * *", timezone="Asia/Tokyo")
+    def bill():
+        return [child(), *current_task().gather("children", [child.job()])]
+
+    app.prepare()
+    job = bill.enqueue()
+    work(app)
+    own, of_child = job.result(0)
+    assert own == of_child
+    assert own.endswith("+09:00")
+
+
+@pytest.mark.parametrize("other_photo", [7, 8])
+def test_a_waiting_gather_continues_after_a_child_task_is_renamed(make_app, mq, work, other_photo):
+    def release(photo, **naming):
+        app = make_app()
+        resize = app.task(lambda photo: "resized", name="resize")
+        thumb = app.task(lambda photo: "small", **naming)
+
+        @app.task(name="publish")
+        def publish():
+            results = current_task().gather("images", [resize.job(7), thumb.job(photo)])
+            current_task().wait_signal("approved")
+            return results
+
+        app.prepare()
+        return app, publish
+
+    app, publish = release(7, name="thumb")
+    job = publish.enqueue()
+    work(app)
+    job.signal("approved")
+    work(release(other_photo, name="thumbnail", aliases="thumb")[0])
+    assert job.result(0) == ["resized", "small"]
+
+
 @pytest.mark.parametrize("days_of_old_release", [0, 1])
 @pytest.mark.parametrize("change", [{"name": "new", "aliases": "old"}, {"queue": "other"}], ids=str)
 def test_a_renamed_or_moved_task_leaves_no_gap(

@@ -139,6 +139,12 @@ def bill() -> Any:
 
 
 @base.task
+def render(number: int) -> Any:
+    rows = [b"abc"], [b"abc", Decimal(1)], [b"\xff"]
+    return mqlite.current_task().step("row", lambda: rows[number])
+
+
+@base.task
 def export(table: str) -> None:
     task = mqlite.current_task()
     for row in range(task.restore("row", 0), 2):
@@ -410,6 +416,10 @@ class Cases(SimpleTestCase):
     def test_a_step_keeps_its_types_and_the_task_may_pass_them_on_as_json(self) -> None:
         assert self.worked(bill.enqueue()).return_value == [{"7": "1.50"}, "3.00"]
         assert seen == [{"7": "1.50"}]
+
+    def test_a_task_may_return_the_bytes_of_a_step(self) -> None:
+        returned = [self.worked(render.enqueue(number)).return_value for number in range(3)]
+        assert returned == [["abc"], ["abc", "1"], ["/w=="]]
 
     def test_a_task_that_is_called_directly_does_not_share_the_callers_checkpoints(self) -> None:
         assert self.worked(export_all.enqueue()).return_value == 1

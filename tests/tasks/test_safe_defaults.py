@@ -102,6 +102,45 @@ def test_a_job_that_fails_anyway_keeps_its_error_and_says_what_a_retry_does(app,
     assert "a manual retry calls step 'ship' again" in error
 
 
+@pytest.mark.parametrize("outcome", [mqlite.Retry, mqlite.Snooze])
+@pytest.mark.parametrize("as_step", [False, True])
+def test_a_retry_for_another_error_does_not_repeat_a_replaced_step(app, outcome, as_step):
+    shop = Shop("card", "ship")
+
+    @app.task
+    def checkout():
+        try:
+            shop.step("card")
+        except LookupError:
+            shop.step("invoice")
+        try:
+            shop.step("ship") if as_step else shop.call("ship")
+        except LookupError:
+            raise outcome("5m") from None
+
+    assert finish(app, checkout.enqueue()).state == "completed"
+    assert shop.calls == ["card", "invoice", "ship", "ship"]
+
+
+def test_a_retry_after_a_loop_repeats_its_failed_steps(app):
+    shop = Shop("a", "c")
+
+    @app.task
+    def export():
+        failed = []
+        for item in "abc":
+            try:
+                shop.step(item)
+            except LookupError as error:
+                shop.step(f"record {item}")
+                failed.append(error)
+        if failed:
+            raise mqlite.Retry from failed[0]
+
+    assert finish(app, export.enqueue()).state == "completed"
+    assert shop.calls == ["a", "record a", "b", "c", "record c", "a", "c"]
+
+
 @pytest.mark.parametrize(
     ("earlier", "ending"), [(None, None), ("render", mqlite.Retry), ("render", mqlite.Snooze(1))]
 )

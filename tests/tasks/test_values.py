@@ -164,6 +164,9 @@ def test_random_values_arrive_as_they_were(app, seed):
         ({"text": "1.5", "anything": PRICE}, Row),
         (Box("a", {7: DAY}), Box[str]),
         (Parcel(ID), Parcel | None),
+        ({"a": [{None: 1}]}, dict[str, Any]),
+        (Parcel({(2027, 1): 5}), Parcel),
+        (Pair("a", {None: 1}), Pair),
         ([Change(price=1), Change(title=None), Other(size=1)], list[Other | Change]),
         ({"b": Change(price=1), "a": Change()}, dict[str, Change]),
         (Box(Change(price=1)), Box[Change]),
@@ -194,7 +197,13 @@ def test_an_annotation_decides_and_no_class_is_guessed(app, value, annotation, e
 
 
 def test_a_key_is_refused_if_it_could_not_come_back(app):
-    for value, annotation in ({None: 1, "null": 2}, Any), ({None: 1}, dict[str | None, Any]):
+    for value, annotation in [
+        ({None: 1, "null": 2}, Any),
+        ({None: 1}, dict[str | None, Any]),
+        ({None: 1}, dict[str, Any]),
+        ([Box({(2027, 1): 5})], Any),
+        (Box({None: 1}), Box[dict[str, int]]),
+    ]:
         with pytest.raises(mqlite.JobFailed, match="InvalidResult"):
             from_step_and_result(app, value, annotation)
 
@@ -235,6 +244,26 @@ def test_sets_iterate_in_one_order(app):
         for result in each, *derived, pickle.loads(pickle.dumps(each)):
             assert [*result] == sorted(letters)
     assert (sets[0].pop(), repr({"e", "d"} & sets[0])) == ("a", "{'d', 'e'}")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_changed_set_has_the_items_of_a_builtin_one_in_order(app, seed):
+    chance, expected = random.Random(seed), {*LETTERS}
+    actual = as_argument(app, expected, set[str])
+    methods = ("update", "difference_update", "intersection_update", "symmetric_difference_update")
+    methods += ("__ior__", "__isub__", "__iand__", "__ixor__")
+    for _ in range(300):
+        before, kept = sorted(expected), copy.copy(actual)
+        assert [*kept] == before
+        letter, letters = chance.choice(LETTERS), {*chance.sample(LETTERS, 12)}
+        calls = [("add", letter), ("discard", letter), (chance.choice(methods), letters)]
+        name, argument = chance.choice(calls)
+        for each in actual, expected:
+            getattr(each, name)(argument)
+        if expected and chance.random() < 0.3:
+            expected.remove(first := min(expected))
+            assert actual.pop() == first
+        assert (actual, [*actual], [*kept]) == (expected, sorted(expected), before)
 
 
 def test_a_set_of_numbers_keeps_the_order_of_python(app):

@@ -6,8 +6,10 @@ index of an item, and another process may continue the job.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
+from itertools import chain
 from numbers import Number
 from typing import Any, Final
 
@@ -15,31 +17,93 @@ _OPERATIONS: Final = (
     *("copy", "union", "intersection", "difference", "symmetric_difference"),
     *(f"__{side}{name}__" for side in ("", "r") for name in ("or", "and", "sub", "xor")),
 )
+_METHOD_BY_OPERATOR: Final = {
+    "__ior__": "update",
+    "__isub__": "difference_update",
+    "__iand__": "intersection_update",
+    "__ixor__": "symmetric_difference_update",
+}
 
 
-def _iterate(items: Any) -> Iterator[Any]:
-    builtin: Any = set if isinstance(items, set) else frozenset
-    return iter(sorted(builtin.__iter__(items), key=repr))
+class _Sorted:
+    """Sorts the items only once, because a loop may iterate or pop thousands of times."""
+
+    _order: list[Any] | None = None
+
+    def _sorted(self) -> list[Any]:
+        if self._order is None:
+            builtin: Any = set if isinstance(self, set) else frozenset
+            self._order = sorted(builtin.__iter__(self), key=repr)
+        return self._order
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._sorted().copy())
+
+    def __getstate__(self) -> None:
+        """A copy must not share the list."""
 
 
-class StableSet(set[Any]):
-    __iter__ = _iterate
+class StableSet(_Sorted, set[Any]):
+    def add(self, item: Any) -> None:
+        if self._order is not None and item not in self:
+            insort(self._order, item, key=repr)
+        super().add(item)
+
+    def discard(self, item: Any) -> None:
+        if self._order is not None and item in self:
+            index = bisect_left(self._order, repr(item), key=repr)
+            if self._order[index : index + 1] == [item]:
+                del self._order[index]
+            else:  # The set has an equal item with another text, such as 1.0 for 1.
+                self._order = None
+        super().discard(item)
+
+    def remove(self, item: Any) -> None:
+        if item not in self:
+            raise KeyError(item)
+        self.discard(item)
 
     def pop(self) -> Any:
         if not self:
             raise KeyError("pop from an empty set")
-        self.remove(first := min(set.__iter__(self), key=repr))
+        super().discard(first := self._sorted().pop(0))
         return first
+
+    def update(self, *others: Iterable[Any]) -> None:
+        for item in chain(*others):
+            self.add(item)
+
+    def difference_update(self, *others: Iterable[Any]) -> None:
+        for item in chain(*others):
+            self.discard(item)
 
     def __repr__(self) -> str:
         return f"{{{repr([*self])[1:-1]}}}" if self else "set()"
 
 
-class StableFrozenset(frozenset[Any]):
-    __iter__ = _iterate
-
+class StableFrozenset(_Sorted, frozenset[Any]):
     def __repr__(self) -> str:
         return f"frozenset({StableSet(self) or ''})"
+
+
+def _sort_again(operation: Callable[..., Any]) -> Callable[..., Any]:
+    def method(self: Any, *others: Any) -> None:
+        operation(self, *others)
+        self._order = None
+
+    return method
+
+
+def _in_place(operation: Callable[..., Any]) -> Callable[..., Any]:
+    """The builtin operators, such as `|=`, would bypass the methods that keep the order."""
+
+    def method(self: Any, other: Any) -> Any:
+        if not isinstance(other, set | frozenset):
+            return NotImplemented
+        operation(self, other)
+        return self
+
+    return method
 
 
 def _keep_stable(operation: Callable[..., Any]) -> Callable[..., Any]:
@@ -55,6 +119,10 @@ def _keep_stable(operation: Callable[..., Any]) -> Callable[..., Any]:
 for _name in _OPERATIONS:
     setattr(StableSet, _name, _keep_stable(getattr(set, _name)))
     setattr(StableFrozenset, _name, _keep_stable(getattr(frozenset, _name)))
+for _name in ("clear", "intersection_update", "symmetric_difference_update"):
+    setattr(StableSet, _name, _sort_again(getattr(set, _name)))
+for _name, _method in _METHOD_BY_OPERATOR.items():
+    setattr(StableSet, _name, _in_place(getattr(StableSet, _method)))
 
 
 def make_stable_set(items: Iterable[Any], *, is_frozen: bool) -> Any:

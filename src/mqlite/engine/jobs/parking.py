@@ -89,6 +89,7 @@ class _WaitRequest(NamedTuple):
     max_child_bytes: int = 0
     digests: bytes = b""
     own_ids: Sequence[str] = ()
+    timezone: str = ""
 
 
 class _PendingWait(NamedTuple):
@@ -127,6 +128,7 @@ def gather(
     max_bytes: int,
     *,
     own_ids: Sequence[str] = (),
+    timezone: str = "",
 ) -> Operation[None]:
     """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
@@ -139,6 +141,7 @@ def gather(
         max_child_bytes=max_bytes,
         digests=digests,
         own_ids=own_ids,
+        timezone=timezone,
     )
     create_steps = partial(_park, queue_name, seq, token, request)
     estimated_bytes = job_enqueueing.estimate_bytes(children)
@@ -151,6 +154,8 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
     has_wait = request.kind != _NO_WAIT
     if has_wait:
         check_name(request.name)
+    if request.timezone:
+        check_name(request.timezone, "timezone")
     yield MARK_SAFE_TO_RETRY
     queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
     now: int = yield GET_TIME
@@ -201,7 +206,7 @@ def _store_wait(
 ) -> OperationSteps[_PendingWait | None]:
     """Stores the wait and enqueues any children, unless an earlier run of the job did. Returns the
     wait, or None if it is already over."""
-    kind, name, duration_ms, children, max_child_bytes, digests, own_ids = request
+    kind, name, duration_ms, children, max_child_bytes, digests, own_ids, timezone = request
     has_deadline = kind == "sleep" or duration_ms != 0
     new_due_at = now + duration_ms if has_deadline else 0
     started_rows = yield bind(
@@ -219,7 +224,7 @@ def _store_wait(
     if started_rows and children:
         [(gather_id,)] = started_rows
         may_close_cycle = yield from child_jobs.enqueue_children(
-            job_id, gather_id, children, max_child_bytes, {*own_ids}
+            job_id, gather_id, children, max_child_bytes, {*own_ids}, timezone
         )
         yield from hidden_records.write(job_id, hidden_records.CALL_DIGESTS, {name: digests})
     elif kind == "gather":

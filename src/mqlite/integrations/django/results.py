@@ -76,11 +76,14 @@ def round_trip_json(value: Any) -> Any:
     None."""
     try:
         plain = normalize_json(value)
-    except TypeError:
+    except (TypeError, ValueError):
         # A task may pass on what a step has returned, such as a `Decimal`, which Django refuses.
         if not current_task()._cached_job_run:
             raise
-        plain = msgspec.to_builtins(value, str_keys=True)
+        try:
+            plain = normalize_json(msgspec.to_builtins(value, str_keys=True, builtin_types=[bytes]))
+        except ValueError:  # Django takes bytes for UTF-8. Other bytes become base64.
+            plain = msgspec.to_builtins(value, str_keys=True)
     return json.loads(json.dumps(plain, allow_nan=False))
 
 
