@@ -300,6 +300,8 @@ class OperationPool:
                 lane_and_batch = self._take_next_batch()
                 if lane_and_batch is None:
                     if self._closed and not self.is_busy:
+                        # If the last ticket was withdrawn, nothing else wakes the other threads.
+                        self._wakeup.put(None)
                         return
                     self._idle_thread_count += 1
             if lane_and_batch is None:
