@@ -266,6 +266,17 @@ def test_a_changed_set_has_the_items_of_a_builtin_one_in_order(app, seed):
         assert (actual, [*actual], [*kept]) == (expected, sorted(expected), before)
 
 
+def test_a_set_shows_changes_that_bypass_its_methods(app):
+    letters = as_argument(app, {"a", "c"}, set[str])
+    assert [*letters] == ["a", "c"]
+    set.add(letters, "b")
+    assert [*letters] == ["a", "b", "c"]
+    set.remove(letters, "a")
+    assert [letters.pop(), letters.pop()] == ["b", "c"]
+    with pytest.raises(KeyError):
+        letters.pop()
+
+
 def test_a_set_of_numbers_keeps_the_order_of_python(app):
     for each in everywhere(app, {1, 2, 10}, set[int]):
         assert (type(each), [*each]) == (set, [*{1, 2, 10}])

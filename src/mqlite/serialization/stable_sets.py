@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import chain
 from numbers import Number
@@ -31,10 +32,12 @@ class _Sorted:
     _order: list[Any] | None = None
 
     def _sorted(self) -> list[Any]:
-        if self._order is None:
-            builtin: Any = set if isinstance(self, set) else frozenset
-            self._order = sorted(builtin.__iter__(self), key=repr)
-        return self._order
+        builtin: Any = set if isinstance(self, set) else frozenset
+        order = self._order
+        # The lengths differ if threads have raced, or if C code has bypassed the set's methods.
+        if order is None or len(order) != builtin.__len__(self):
+            order = self._order = sorted(builtin.__iter__(self), key=repr)
+        return order
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._sorted().copy())
@@ -45,15 +48,15 @@ class _Sorted:
 
 class StableSet(_Sorted, set[Any]):
     def add(self, item: Any) -> None:
-        if self._order is not None and item not in self:
-            insort(self._order, item, key=repr)
+        if (order := self._order) is not None and item not in self:
+            insort(order, item, key=repr)
         super().add(item)
 
     def discard(self, item: Any) -> None:
-        if self._order is not None and item in self:
-            index = bisect_left(self._order, repr(item), key=repr)
-            if self._order[index : index + 1] == [item]:
-                del self._order[index]
+        if (order := self._order) is not None and item in self:
+            index = bisect_left(order, repr(item), key=repr)
+            if order[index : index + 1] == [item]:
+                del order[index]
             else:  # The set has an equal item with another text, such as 1.0 for 1.
                 self._order = None
         super().discard(item)
@@ -64,10 +67,11 @@ class StableSet(_Sorted, set[Any]):
         self.discard(item)
 
     def pop(self) -> Any:
-        if not self:
-            raise KeyError("pop from an empty set")
-        super().discard(first := self._sorted().pop(0))
-        return first
+        while self:
+            with suppress(LookupError):  # Another thread has taken this item.
+                super().remove(first := self._sorted().pop(0))
+                return first
+        raise KeyError("pop from an empty set")
 
     def update(self, *others: Iterable[Any]) -> None:
         for item in chain(*others):
