@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from released import history
@@ -17,8 +18,18 @@ from support import scratch
 HERE = Path(__file__).parent
 
 
+def rename_internals(tests):
+    listed = tomllib.loads((HERE / "differences.toml").read_text(encoding="utf-8"))
+    for path in tests.rglob("*.py"):
+        text = path.read_bytes()
+        for old, new in listed["renamed"].items():
+            text = text.replace(old.encode(), new.encode())
+        path.write_bytes(text)
+
+
 def main(arguments):
     folder = history.export(history.PREVIOUS, scratch.folder() / "previous")
+    rename_internals(folder / "tests")
     # Some tests build a wheel from their own tree, which must contain the checkout's package.
     shutil.rmtree(folder / "src")
     shutil.copytree(history.ROOT / "src", folder / "src")
