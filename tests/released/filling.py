@@ -6,6 +6,7 @@ leaves out what that version lacks.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from contextlib import closing
 from datetime import date
@@ -53,6 +54,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= broadcasts(mq) | reported_costs(mq)
     if find_spec("mqlite.integrations") and find_spec("mqlite.integrations.channels"):  # 0.10
         notes |= month_ends(mq)
+    if hasattr(mqlite, "InvalidResult"):
+        notes |= typed_values(mq) | periodic_failure(mq) | declarations(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -526,6 +529,88 @@ def month_ends(mq: Any) -> dict[str, Any]:
     mq.create_queue("invoices")
     mq.create_schedule("month end", queue="invoices", cron="0 23 L * *", body="close the books")
     return {"month_ends": "invoices"}
+
+
+def declare_prices(mq, calls):
+    """An app, and a task without annotations whose second step ends before its first."""
+    app = mqlite.App(mq, queue="prices")
+
+    @app.task(name="prices")
+    async def prices(tags):
+        task, gate = mqlite.current_task(), asyncio.Event()
+
+        async def price(name):
+            if name == "slow":
+                await gate.wait()
+            calls.append(name)
+            return {7: Decimal("1.10")}
+
+        async def fetch(name):
+            found = await task.astep(name, price, name)
+            order.append(name)
+            gate.set()
+            return found
+
+        order = []
+        found = await asyncio.gather(fetch("slow"), fetch("fast"))
+        await task.await_signal("confirmed")
+        return [tags, found, order]
+
+    return app, prices
+
+
+def typed_values(mq):
+    """A completed and a waiting job, whose values JSON alone cannot restore."""
+    app, prices = declare_prices(mq, [])
+    with testing.open_app(app, mq):
+        completed, waiting = prices.enqueue({"a"}), prices.enqueue({"b"})
+        completed.signal("confirmed")
+        testing.work(app)
+    return {"typed_values": [completed.id, waiting.id]}
+
+
+def declare_billing(mq, calls):
+    """An app whose periodic task records its interval and fails, which causes an alert."""
+    app = mqlite.App(mq, queue="billing", retries=0)
+
+    @app.task(name="billing alert")
+    def alert(job: mqlite.Job) -> None:
+        calls.append(job.error)
+
+    @app.task(name="bill", cron="0 2 1 1 *", timezone="Asia/Tokyo", on_failure=alert)
+    def bill() -> None:
+        task = mqlite.current_task()
+        interval = task.previous_scheduled_for, task.scheduled_for
+        calls.append([each.isoformat(timespec="minutes") for each in interval])
+        raise ValueError("broken")
+
+    return app
+
+
+def periodic_failure(mq):
+    """A periodic task's job that has not started."""
+    app = declare_billing(mq, [])
+    with testing.open_app(app, mq):
+        app.prepare()
+    return {"periodic_failure": mq.run_schedule("bill").message_id}
+
+
+def declare_review(handled):
+    workers = mqlite.Workers()
+
+    @workers.subscriber("carts", "review", expr="body_json.total > 100", max_delivery_count=3)
+    def review(message: mqlite.Delivery) -> None:
+        handled.append(message.json()["total"])
+
+    return workers
+
+
+def declarations(mq):
+    """A subscriber whose setting an operator has changed, and whose filter has failed."""
+    declare_review([]).prepare(mq)
+    mq.create_queue("review", kind="subscription", max_delivery_count=7)
+    mq.publish("carts", json={"total": Decimal("499.90")})
+    return {"declarations": "review"}
 
 
 def schedules(mq: Any) -> None:
