@@ -173,10 +173,13 @@ def test_runs_by_hand_change_no_interval(app, mq, world, work):
     ]
 
 
-def test_the_children_of_a_job_started_by_hand_get_its_time_zone(app, work):
-    child = app.task(lambda: current_task().scheduled_for.isoformat(), name="child")
+@pytest.mark.parametrize(("zone", "offset"), [("Asia/Tokyo", "+09:00"), ("UTC", "+00:00")])
+def test_the_children_of_a_job_started_by_hand_get_its_time_zone(app, work, zone, offset):
+    @app.task(cron="0 3 1 1 *", timezone="Asia/Kolkata")
+    def child():
+        return current_task().scheduled_for.isoformat()
 
-    @app.task(cron="0 2 * * *", timezone="Asia/Tokyo")
+    @app.task(cron="0 2 * * *", timezone=zone)
     def bill():
         return [child(), *current_task().gather("children", [child.job()])]
 
@@ -185,7 +188,24 @@ def test_the_children_of_a_job_started_by_hand_get_its_time_zone(app, work):
     work(app)
     own, of_child = job.result(0)
     assert own == of_child
-    assert own.endswith("+09:00")
+    assert own.endswith(offset)
+
+
+def test_a_gather_finds_a_child_that_exists_under_its_alias(make_app, work):
+    old = make_app()
+    old.task(lambda: "small", name="thumb").using(id="thumb-7").enqueue()
+    work(old)
+    app = make_app()
+    resize = app.task(lambda: "resized", name="resize")
+    thumb = app.task(lambda: "again", name="thumbnail", aliases="thumb")
+
+    @app.task
+    def publish():
+        return current_task().gather("images", [resize.job(), thumb.using(id="thumb-7").job()])
+
+    job = publish.enqueue()
+    work(app)
+    assert (job.result(0), job.status().warning) == (["resized", "small"], "")
 
 
 @pytest.mark.parametrize("other_photo", [7, 8])

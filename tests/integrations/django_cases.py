@@ -418,8 +418,10 @@ class Cases(SimpleTestCase):
         assert seen == [{"7": "1.50"}]
 
     def test_a_task_may_return_the_bytes_of_a_step(self) -> None:
-        returned = [self.worked(render.enqueue(number)).return_value for number in range(3)]
-        assert returned == [["abc"], ["abc", "1"], ["/w=="]]
+        returned = [self.worked(render.enqueue(number)).return_value for number in range(2)]
+        assert returned == [["abc"], ["abc", "1"]]
+        [error] = self.worked(render.enqueue(2)).errors  # Django accepts only UTF-8.
+        assert error.exception_class is ValueError
 
     def test_a_task_that_is_called_directly_does_not_share_the_callers_checkpoints(self) -> None:
         assert self.worked(export_all.enqueue()).return_value == 1

@@ -118,8 +118,58 @@ def test_a_retry_for_another_error_does_not_repeat_a_replaced_step(app, outcome,
         except LookupError:
             raise outcome("5m") from None
 
-    assert finish(app, checkout.enqueue()).state == "completed"
+    job = finish(app, checkout.enqueue())
+    assert (job.state, job.warning) == ("completed", "")
     assert shop.calls == ["card", "invoice", "ship", "ship"]
+
+
+@pytest.mark.parametrize("outcome", [mqlite.Retry, mqlite.Snooze])
+def test_concurrent_retries_repeat_their_steps_but_not_a_replaced_one(app, outcome):
+    mails = [f"mail {number}" for number in range(12)]
+    shop = Shop("card", *mails)
+
+    @app.task(retries=1)
+    def notify():
+        task = current_task()
+
+        def attempt(name):
+            try:
+                task.step(name, shop.call, name)
+            except LookupError:
+                task.step(f"record {name}", str)
+                if name != "card":
+                    raise outcome("1m") from None
+
+        with ThreadPoolExecutor(4) as pool:
+            futures = [pool.submit(attempt, name) for name in ("card", *mails)]
+        for future in futures:
+            future.result()
+
+    job = finish(app, notify.enqueue())
+    assert (job.state, len(app.mq.attempts(job.id))) == ("completed", 2)
+    assert sorted(shop.calls) == sorted(["card", *mails, *mails])
+
+
+@pytest.mark.parametrize("outcome", [mqlite.Retry, mqlite.Snooze])
+def test_a_job_says_why_a_retry_for_its_own_error_repeats_no_step(app, outcome):
+    shop = Shop("upload")
+
+    @app.task(retries=2)
+    def export():
+        try:
+            try:
+                return shop.step("upload")
+            except LookupError:
+                shop.step("record")
+            raise OSError("incomplete")
+        except OSError:
+            raise outcome("10m") from None
+
+    job = export.enqueue()
+    with suppress(mqlite.JobFailed, TimeoutError):
+        job.result("1h")
+    assert "step 'upload'" in job.status().error + job.status().warning
+    assert shop.calls == ["upload", "record"]
 
 
 def test_a_retry_after_a_loop_repeats_its_failed_steps(app):

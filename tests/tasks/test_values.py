@@ -6,6 +6,8 @@ import enum
 import json
 import pickle
 import random
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
@@ -13,6 +15,7 @@ from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import attrs
 import msgspec
 import pydantic
 import pytest
@@ -60,6 +63,11 @@ class Row(TypedDict):
 class Pair(NamedTuple):
     text: str
     anything: Any
+
+
+@attrs.define
+class Report:
+    by_country: dict
 
 
 class Level(enum.IntEnum):
@@ -203,9 +211,20 @@ def test_a_key_is_refused_if_it_could_not_come_back(app):
         ({None: 1}, dict[str, Any]),
         ([Box({(2027, 1): 5})], Any),
         (Box({None: 1}), Box[dict[str, int]]),
+        (Report({None: 1}), Report),
     ]:
         with pytest.raises(mqlite.JobFailed, match="InvalidResult"):
             from_step_and_result(app, value, annotation)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [{Path("a")}, frozenset({(Path("a"), 1)}), {(Path("a"), 1): 5}, {7: 1, Path("a"): 2}],
+    ids=str,
+)
+def test_an_argument_is_refused_if_an_item_or_key_would_change(app, value):
+    with pytest.raises(mqlite.InvalidArgument):
+        as_argument(app, value, Any)
 
 
 def test_an_annotation_that_a_deploy_adds_keeps_the_text_of_a_stored_step(app):
@@ -264,6 +283,19 @@ def test_a_changed_set_has_the_items_of_a_builtin_one_in_order(app, seed):
             expected.remove(first := min(expected))
             assert actual.pop() == first
         assert (actual, [*actual], [*kept]) == (expected, sorted(expected), before)
+
+
+def test_threads_can_share_a_set(app):
+    paths = as_argument(app, {Path(str(number)) for number in range(2000)}, set[Path])
+    first, *others = paths
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(paths.discard, reversed(others)))
+    finally:
+        sys.setswitchinterval(interval)
+    assert [*paths] == [first]
 
 
 def test_a_set_shows_changes_that_bypass_its_methods(app):

@@ -6,13 +6,16 @@ index of an item, and another process may continue the job.
 
 from __future__ import annotations
 
+import threading
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import chain
 from numbers import Number
-from typing import Any, Final
+from typing import Any, Final, Self
+
+from mqlite.runtime.locks import new_rlock
 
 _OPERATIONS: Final = (
     *("copy", "union", "intersection", "difference", "symmetric_difference"),
@@ -34,7 +37,7 @@ class _Sorted:
     def _sorted(self) -> list[Any]:
         builtin: Any = set if isinstance(self, set) else frozenset
         order = self._order
-        # The lengths differ if threads have raced, or if C code has bypassed the set's methods.
+        # The lengths differ if C code has bypassed the set's methods.
         if order is None or len(order) != builtin.__len__(self):
             order = self._order = sorted(builtin.__iter__(self), key=repr)
         return order
@@ -43,34 +46,49 @@ class _Sorted:
         return iter(self._sorted().copy())
 
     def __getstate__(self) -> None:
-        """A copy must not share the list."""
+        """A copy must not share the list, or the lock."""
 
 
 class StableSet(_Sorted, set[Any]):
+    """Its lock makes each change atomic, as those of a builtin set are."""
+
+    _lock: threading.RLock
+
+    def __new__(cls, *_: Any) -> Self:
+        self = super().__new__(cls)
+        self._lock = new_rlock()
+        return self
+
+    def __iter__(self) -> Iterator[Any]:
+        with self._lock:
+            return super().__iter__()
+
     def add(self, item: Any) -> None:
-        if (order := self._order) is not None and item not in self:
-            insort(order, item, key=repr)
-        super().add(item)
+        with self._lock:
+            if (order := self._order) is not None and item not in self:
+                insort(order, item, key=repr)
+            super().add(item)
 
     def discard(self, item: Any) -> None:
-        if (order := self._order) is not None and item in self:
-            index = bisect_left(order, repr(item), key=repr)
-            if order[index : index + 1] == [item]:
-                del order[index]
-            else:  # The set has an equal item with another text, such as 1.0 for 1.
-                self._order = None
-        super().discard(item)
+        with suppress(KeyError):
+            self.remove(item)
 
     def remove(self, item: Any) -> None:
-        if item not in self:
-            raise KeyError(item)
-        self.discard(item)
+        with self._lock:
+            super().remove(item)
+            if (order := self._order) is not None:
+                index = bisect_left(order, repr(item), key=repr)
+                if order[index : index + 1] == [item]:
+                    del order[index]
+                else:  # The set had an equal item with another text, such as 1.0 for 1.
+                    self._order = None
 
     def pop(self) -> Any:
-        while self:
-            with suppress(LookupError):  # Another thread has taken this item.
-                super().remove(first := self._sorted().pop(0))
-                return first
+        with self._lock:
+            while self:
+                with suppress(KeyError):  # C code has replaced this item.
+                    super().remove(first := self._sorted().pop(0))
+                    return first
         raise KeyError("pop from an empty set")
 
     def update(self, *others: Iterable[Any]) -> None:
@@ -92,8 +110,9 @@ class StableFrozenset(_Sorted, frozenset[Any]):
 
 def _sort_again(operation: Callable[..., Any]) -> Callable[..., Any]:
     def method(self: Any, *others: Any) -> None:
-        operation(self, *others)
-        self._order = None
+        with self._lock:
+            operation(self, *others)
+            self._order = None
 
     return method
 

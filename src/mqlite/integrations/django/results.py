@@ -76,14 +76,11 @@ def round_trip_json(value: Any) -> Any:
     None."""
     try:
         plain = normalize_json(value)
-    except (TypeError, ValueError):
+    except TypeError:
         # A task may pass on what a step has returned, such as a `Decimal`, which Django refuses.
         if not current_task()._cached_job_run:
             raise
-        try:
-            plain = normalize_json(msgspec.to_builtins(value, str_keys=True, builtin_types=[bytes]))
-        except ValueError:  # Django takes bytes for UTF-8. Other bytes become base64.
-            plain = msgspec.to_builtins(value, str_keys=True)
+        plain = normalize_json(msgspec.to_builtins(value, str_keys=True, builtin_types=[bytes]))
     return json.loads(json.dumps(plain, allow_nan=False))
 
 
