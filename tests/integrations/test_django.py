@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 import mqlite
 from released import recordings
-from released.history import PREVIOUS
+from released.history import PREVIOUS_FORMAT
 from support import postgres
 from support.databases import objects
 from support.patience import PATIENCE_S, eventually, lines
@@ -232,7 +232,7 @@ def test_migrate_creates_the_queue_first_and_check_notices_what_is_missing(
 def test_only_migrate_upgrades_an_earlier_schema_on_postgresql(tmp_path: Path) -> None:
     more = "INSTALLED_APPS = ['mqlite.integrations.django']\n"
     more += "TASKS['default']['OPTIONS'] = {'SCHEMA': 'mqlite'}"
-    with recordings.loaded(PREVIOUS, "postgres", tmp_path) as url:
+    with recordings.loaded(PREVIOUS_FORMAT, "postgres", tmp_path) as url:
         name = conninfo_to_dict(url.removesuffix("&schema=mqlite"))["dbname"]
         write_settings(tmp_path, {"default": on_postgresql() | {"NAME": name}}, more)
         before = objects(url)

@@ -20,8 +20,11 @@ COMMITS = {
     "0.9.0": "39e11976",
     "0.10.0": "eaa56e1f",
     "0.11.0": "f61e55e6",
+    "0.12.0": "1844cd8c",
 }
-PREVIOUS = "0.11.0"
+PREVIOUS = "0.12.0"
+PREVIOUS_FORMAT = "0.11.0"
+"""The last release whose databases need a migration."""
 
 
 def export(release, folder):

@@ -18,7 +18,7 @@ from mqlite.cli import main
 from mqlite.engine.migrations import job_digests
 from mqlite.stores.sqlite.processes import registry
 from released import recordings
-from released.history import PREVIOUS
+from released.history import PREVIOUS_FORMAT
 from support import postgres
 from support.databases import READING, objects, outbox, rows, schema_of
 from support.patience import PATIENCE_S, eventually, start
@@ -62,7 +62,7 @@ def store(request):
 
 @pytest.fixture
 def release():
-    return PREVIOUS
+    return PREVIOUS_FORMAT
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ def test_a_listing_or_the_setting_keeps_a_program_from_upgrading_a_file(
     mqlite.open(earlier).close()
 
 
-@pytest.mark.parametrize("release", [PREVIOUS, "0.2.0"])
+@pytest.mark.parametrize("release", [PREVIOUS_FORMAT, "0.2.0"])
 def test_a_migration_that_fails_at_its_end_changes_nothing(earlier, monkeypatch, capsys):
     def fail_afterwards(execute):
         index_properties(execute)
@@ -248,7 +248,7 @@ def test_views_and_triggers_of_the_application_survive(earlier):
 
 
 @on("file")
-@pytest.mark.parametrize("release", [PREVIOUS, "0.5.0", "989c3f9"])
+@pytest.mark.parametrize("release", [PREVIOUS_FORMAT, "0.5.0", "989c3f9"])
 def test_an_earlier_file_is_backed_up_and_restored_unchanged(earlier, tmp_path, capsys):
     before, backup = contents(earlier), str(tmp_path / "backup.db")
     for command in (["backup", backup], ["backup", "--verify", backup], ["doctor"]):
@@ -275,7 +275,7 @@ def test_a_key_that_has_lost_its_queues_allows_nothing(earlier):
 
 
 @on("postgres")
-@pytest.mark.parametrize("release", [PREVIOUS, "0.6.0", "0.2.0", "d760b04"])
+@pytest.mark.parametrize("release", [PREVIOUS_FORMAT, "0.6.0", "0.2.0", "d760b04"])
 def test_an_upgraded_schema_equals_a_new_one(earlier):
     def describe(url):
         with psycopg.connect(url.rpartition("&schema=")[0]) as connection:

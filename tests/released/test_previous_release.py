@@ -14,7 +14,7 @@ import mqlite
 from client.test_reasons import CLIENT
 from mqlite.cli import main
 from released import recordings
-from released.history import PREVIOUS, ROOT, source_of
+from released.history import PREVIOUS, PREVIOUS_FORMAT, ROOT, source_of
 from released.test_migration import contents
 from support import databases
 from support.external import free_port, is_listening
@@ -24,6 +24,7 @@ from tasks.test_library_errors import SERVICE
 pytestmark = pytest.mark.slow
 url = databases.url
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+recent_releases = pytest.mark.parametrize("release", [PREVIOUS_FORMAT, PREVIOUS])
 
 STILL_RUNNING = """
 import os, sqlite3, sys, mqlite
@@ -197,7 +198,7 @@ def finish_orders(mq, orders, folder):
 
 
 def test_a_process_that_still_runs_fails_and_changes_nothing(url, start, capsys):
-    old = start(PREVIOUS, "-c", STILL_RUNNING, url, **PIPES)
+    old = start(PREVIOUS_FORMAT, "-c", STILL_RUNNING, url, **PIPES)
     assert old.stdout.readline() == "ready\n"
     if is_file := "://" not in url:
         assert main(["migrate", "--db", url]) == 1
@@ -214,16 +215,16 @@ def test_a_process_that_still_runs_fails_and_changes_nothing(url, start, capsys)
 
 def test_a_service_continues_after_stop_migrate_and_start(url, start, tmp_path, capsys):
     variables = {"MQLITE_DB": url, "SERVICE_DATABASE": url}
-    output_of(start(PREVIOUS, "-m", "mqlite", "migrate", variables=variables))
-    worker = start_worker(start, PREVIOUS, **variables)
-    orders = place_orders(start, PREVIOUS, **variables)
+    output_of(start(PREVIOUS_FORMAT, "-m", "mqlite", "migrate", variables=variables))
+    worker = start_worker(start, PREVIOUS_FORMAT, **variables)
+    orders = place_orders(start, PREVIOUS_FORMAT, **variables)
     eventually(lambda: f"charge {orders[0]}" in lines(tmp_path / "journal"))
     eventually(lambda: databases.rows(url, "SELECT 1 FROM mqlite_workers"))
     assert main(["migrate", "--db", url]) == 1
     assert "older version" in capsys.readouterr().err
     worker.terminate()
     assert worker.wait(PATIENCE_S) == 0
-    orders += place_orders(start, PREVIOUS, **variables)
+    orders += place_orders(start, PREVIOUS_FORMAT, **variables)
 
     recordings.migrate(url)
     start_worker(start, None, **variables)
@@ -232,35 +233,38 @@ def test_a_service_continues_after_stop_migrate_and_start(url, start, tmp_path, 
         assert mq.examine() == []
 
 
-def test_its_service_works_through_this_broker(start, tmp_path):
+@recent_releases
+def test_its_service_works_through_this_broker(release, start, tmp_path):
     address = serve(start, None, str(tmp_path / "mq.db"))
     variables = {"MQLITE_ENDPOINT": address, "SERVICE_DATABASE": address}
-    start_worker(start, PREVIOUS, **variables)
-    orders = place_orders(start, PREVIOUS, **variables)
+    start_worker(start, release, **variables)
+    orders = place_orders(start, release, **variables)
     with mqlite.connect(address) as mq:
         finish_orders(mq, orders, tmp_path)
-        eventually(lambda: [each.version for each in mq.list_workers()] == [PREVIOUS])
+        eventually(lambda: [each.version for each in mq.list_workers()] == [release])
 
 
-def test_its_client_understands_this_brokers_errors_and_responses(start, tmp_path):
+@recent_releases
+def test_its_client_understands_this_brokers_errors_and_responses(release, start, tmp_path):
     controls = """
 mq.pause_property("tenant", "acme")
 mq.set_limit("k", quota=10, per="1m")
 assert (len(mq.list_paused_properties()), len(mq.list_limits())) == (1, 1)
 """
     address = serve(start, None, str(tmp_path / "mq.db"))
-    output_of(start(PREVIOUS, "-c", CLIENT + controls, address))
+    output_of(start(release, "-c", CLIENT + controls, address))
 
 
-def test_the_errors_that_its_steps_have_stored_are_raised_again(start):
+@recent_releases
+def test_the_errors_that_its_steps_have_stored_are_raised_again(release, start):
     first, second = (
-        output_of(start(release, "-c", SERVICE, "jobs.db", **PIPES)) for release in (PREVIOUS, None)
+        output_of(start(each, "-c", SERVICE, "jobs.db", **PIPES)) for each in (release, None)
     )
     assert first.startswith("blocked httpx")
     assert second == "completed\n"
 
 
-@pytest.mark.parametrize("later_release", ["0.3.0", PREVIOUS])
+@pytest.mark.parametrize("later_release", ["0.3.0", PREVIOUS_FORMAT])
 def test_the_jobs_of_0_3_are_found_by_their_properties(url, start, later_release):
     def find(**properties):
         found = mq.find_jobs(properties=properties)
@@ -291,7 +295,7 @@ def test_the_jobs_of_0_3_are_found_by_their_properties(url, start, later_release
 
 
 def test_children_and_redriven_jobs_of_0_3_are_found_by_their_properties(url, start):
-    output_of(start(PREVIOUS, "-c", FAMILY, url))
+    output_of(start(PREVIOUS_FORMAT, "-c", FAMILY, url))
     for statement in (
         # Version 0.3 wrote no rows, and passed no properties on to a child.
         "DELETE FROM mqlite_job_properties WHERE job_id IN ('parent', 'child')",
