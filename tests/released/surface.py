@@ -145,7 +145,9 @@ def _signature(name: str, function: Callable[..., Any]) -> Iterator[tuple[str, s
         signature = inspect.signature(function)
     except ValueError:  # a class without a constructor of its own
         signature = inspect.Signature()
-    parameters = [each for each in signature.parameters.values() if each.name != "self"]
+    parameters = [
+        each for each in signature.parameters.values() if not re.fullmatch("self|_.*", each.name)
+    ]
     for position, parameter in enumerate(parameters):
         if parameter.kind is parameter.VAR_KEYWORD:
             words |= _keywords(parameter, function)
