@@ -280,6 +280,7 @@ def test_idle_processes_do_not_flush(drive):
         while len(mq.list_workers()) < 2:
             time.sleep(0.1)
         wait_for_heartbeats()  # The start's commits get their checkpoint meanwhile.
+        wait_for_heartbeats()  # The first commit after that checkpoint restarts the log, with a flush.
         result = flushes_of(wait_for_heartbeats)
     """
     assert drive.run(program) == ""
