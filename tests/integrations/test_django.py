@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -444,3 +445,83 @@ TASKS["default"]["OPTIONS"] = {"ON_FAILURE": "shop.tasks.alert"}
         "page shop.tasks.nightly",
         "zone America/Chicago",
     ]
+
+
+def test_a_wrong_failure_handler_in_the_settings_is_named(tmp_path):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(LATE)
+    more = "INSTALLED_APPS += ['shop']\n"
+    more += "TASKS['default']['OPTIONS'] = {'ON_FAILURE': 'shop.tasks.alrt'}"
+    write_settings(tmp_path, {"default": SQLITE}, more)
+    refused = manage(tmp_path, "mqlite_worker", "--until-empty")
+    assert refused.returncode != 0
+    assert "ON_FAILURE of TASKS['default'] must be a task" in refused.stderr
+
+
+ENDS_DURING_AN_OUTAGE = """
+from pathlib import Path
+import mqlite
+from mqlite.integrations.django import task_options
+from mqlite.integrations.django.compat import base, signals
+from support.patience import eventually
+
+def note(text):
+    with open("calls", "a") as calls:
+        calls.write(text + "\\n")
+
+def run(name):
+    note(name)
+    eventually(Path("outage").exists)
+
+@base.task
+def succeeds():
+    run("succeeds")
+    return 7
+
+@base.task
+def fails():
+    run("fails")
+    raise ValueError("bad record")
+
+@base.task
+@task_options(retries=1, backoff="1h")
+def retries():
+    run("retries")
+    raise ValueError("not yet")
+
+def finished(task_result, **_):
+    note(task_result.status)
+
+signals.task_finished.connect(finished)
+"""
+
+
+def test_tasks_that_end_during_an_outage_keep_their_outcomes(tmp_path):
+    schema_url = postgres.fresh_schema()
+    options = {"SCHEMA": schema_url.rpartition("=")[2], "QUEUE": {"lock_duration": "5m"}}
+    more = "INSTALLED_APPS = ['mqlite.integrations.django', 'shop']\n"
+    more += f"TASKS['default']['OPTIONS'] = {options}"
+    write_settings(tmp_path, {"default": on_postgresql()}, more)
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(ENDS_DURING_AN_OUTAGE)
+    assert manage(tmp_path, "migrate").returncode == 0
+    program = "import django; django.setup(); from shop.tasks import *\n"
+    program += "print(*[task.enqueue().id for task in (succeeds, fails, retries)])"
+    ids = python(tmp_path, "-c", program).stdout.split()
+    command = [sys.executable, "-m", "django", "mqlite_worker", "--in-process", "--concurrency=3"]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment()) as worker:
+        try:
+            eventually(lambda: len(lines(tmp_path / "calls")) == 3)
+            with postgres.stopped():
+                (tmp_path / "outage").touch()
+                time.sleep(7)  # A single call waits 5 s for the server.
+            with mqlite.open(schema_url) as mq:
+                eventually(lambda: all(mq.get_job(each).state != "running" for each in ids))
+                eventually(lambda: len(lines(tmp_path / "calls")) >= 5)
+                succeeded, failed, retrying = map(mq.get_job, ids)
+        finally:
+            worker.kill()
+    calls = sorted(lines(tmp_path / "calls"))
+    assert calls == ["FAILED", "SUCCESSFUL", "fails", "retries", "succeeds"]
+    assert succeeded.result["return_value"] == 7
+    assert ("bad record" in failed.error, "not yet" in retrying.error) == (True, True)
