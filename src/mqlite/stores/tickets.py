@@ -53,8 +53,8 @@ class QueueProgress:
 
     __slots__ = ("advanced_at",)
 
-    def __init__(self, advanced_at: float = -inf) -> None:
-        self.advanced_at = advanced_at
+    def __init__(self) -> None:
+        self.advanced_at = -inf
 
     def record(self, finished: Iterable[Ticket]) -> None:
         """Records progress if the database has served any of these tickets."""
