@@ -14,7 +14,13 @@ import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
 from mqlite.client import older_brokers
-from mqlite.client.error_responses import decode_error_body, is_gateway_error
+from mqlite.client.error_responses import (
+    DECODE_ERRORS,
+    decode_error_body,
+    is_broker_error,
+    is_foreign_result,
+    is_gateway_error,
+)
 from mqlite.client.retries import Attempt
 from mqlite.client.sync_pool import BrokerConnectionPool
 from mqlite.client.target import ClientConfig
@@ -22,6 +28,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety, Rpc
+from mqlite.wire.responses import Claimed, ClaimedDeferred, DamagedResult, check_sequence_numbers
 
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
 
@@ -73,8 +80,19 @@ class BrokerClient:
         """Sends a request once, without retries, and returns the response's JSON text unchanged.
         Raises ToolError."""
         outcome = await self._exchange(rpc.path, msgspec.json.encode(request))
+        policy = self.target.proxy_policy
         if isinstance(outcome, Response) and 200 <= outcome.status < 300:
-            return _json_object_text(outcome)
+            try:
+                text = _result_text(outcome.body, rpc)
+            except (DamagedResult, *DECODE_ERRORS):
+                if not policy.has_reached_broker:
+                    raise _not_a_broker_error(outcome) from None
+                outcome = ResponseNotReceived(f"a gateway returned {_excerpt(outcome)}")
+            else:
+                policy.has_reached_broker = True
+                return text
+        elif isinstance(outcome, Response) and is_broker_error(outcome):
+            policy.has_reached_broker = True
         is_read_only = rpc.safety is RetrySafety.READ
         raise _error_for_outcome(outcome, self.target.base_url, is_read_only=is_read_only)
 
@@ -97,15 +115,23 @@ def _send(connections: BrokerConnectionPool, attempt: Attempt) -> AttemptResult:
         return connections.send_attempt(attempt)
 
 
-def _json_object_text(response: Response) -> str:
-    """Returns the response's body if it is a JSON object. Raises ToolError for anything else, such
-    as a proxy's HTML page."""
-    try:
-        text = response.body.decode()
-        msgspec.json.decode(text, type=dict[str, msgspec.Raw])
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
-        raise _not_a_broker_error(response) from None
-    return text
+class _ReceivedMessage(msgspec.Struct):
+    seq_number: int = 0
+
+
+class _ReceivedBatch(msgspec.Struct):
+    messages: list[_ReceivedMessage] | None = None
+
+
+def _result_text(body: bytes, rpc: Rpc) -> str:
+    """Returns the body of a successful response. Raises DamagedResult or one of `DECODE_ERRORS` if
+    it is no broker's result, such as a proxy's page."""
+    if is_foreign_result(body, rpc.response_type):
+        raise DamagedResult
+    if rpc.response_type in (Claimed, ClaimedDeferred):
+        messages = msgspec.json.decode(body, type=_ReceivedBatch).messages or []
+        check_sequence_numbers([each.seq_number for each in messages])
+    return body.decode()
 
 
 def _error_for_outcome(outcome: AttemptResult, base_url: str, *, is_read_only: bool) -> ToolError:
