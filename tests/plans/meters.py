@@ -181,11 +181,7 @@ def _names():
         "completions.COMPLETE": completions.COMPLETE,
         "completions.PROMOTE": completions.PROMOTE,
     }
-    return {
-        _normalized(render("public", sql, is_async).sql): name
-        for name, sql in statements.items()
-        for is_async in (False, True)
-    }
+    return {_normalized(render("public", sql).sql): name for name, sql in statements.items()}
 
 
 @cache

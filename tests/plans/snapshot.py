@@ -25,7 +25,7 @@ def variants() -> dict[str, str]:
     """By a heading that has the statement's name, and what the runner infers from its text."""
     found = {}
     for name, sql in sorted(declared().items()):
-        text = statements.render(_SCHEMA, sql, True)
+        text = statements.render(_SCHEMA, sql)
         flags = [
             flag
             for flag in ("is_exclusive", "may_wait_for_row_lock", "uses_jobs_table")

@@ -33,7 +33,6 @@ from mqlite.integrations.celery.redis_client import RedisStandIn
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.requests.base import run_requests
 from mqlite.requests.receiving import stats
-from mqlite.stores.store import losable_writes
 from mqlite.types.queues import QueueStats
 from mqlite.wire.celery import ExchangeBinding
 
@@ -256,14 +255,12 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
                 routing_key,
             )
         group = self._group_to_join(message)
+        may_be_lost = envelope.may_be_lost(message["headers"], message["properties"])
         for queue in queues:
-            if envelope.may_be_lost(message["headers"], message["properties"]):
-                with losable_writes():
-                    self._send_alone(queue, arguments, bool(exchange))
-            elif group is None:
-                self._send_alone(queue, arguments, bool(exchange))
+            send_alone = partial(self._send_alone, queue, arguments, bool(exchange), may_be_lost)
+            if may_be_lost or group is None:
+                send_alone()
             else:
-                send_alone = partial(self._send_alone, queue, arguments, bool(exchange))
                 group.add(HeldTask(self._transport.database, queue, arguments, send_alone))
 
     def _group_to_join(self, message: dict[str, Any]) -> GroupSender | None:
@@ -273,21 +270,25 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return None
         return group if message["headers"].get("group") else None
 
-    def _send_alone(self, queue: str, arguments: dict[str, Any], via_exchange: bool) -> None:
+    def _send_alone(
+        self, queue: str, arguments: dict[str, Any], via_exchange: bool, may_be_lost: bool
+    ) -> None:
         try:
-            self._send(queue, arguments, via_exchange=via_exchange)
+            self._send(queue, arguments, via_exchange=via_exchange, may_be_lost=may_be_lost)
         except MessageTooLarge as error:
             task_name = arguments["subject"]
             description = f"task {task_name!r}" if task_name else f"the message to {queue!r}"
             raise MessageTooLarge(f"{description} is too large: {error}") from None
 
-    def _send(self, queue: str, arguments: dict[str, Any], *, via_exchange: bool) -> None:
+    def _send(
+        self, queue: str, arguments: dict[str, Any], *, via_exchange: bool, may_be_lost: bool
+    ) -> None:
         """Sends a message to one queue.
 
         If the queue does not exist, this method either creates it or drops the message.
         """
         # The sender writes in the application's transaction, if there is one.
-        sender = self._transport.database.outbox_or_handle()
+        sender = self._transport.database.outbox_or_handle(may_be_lost=may_be_lost)
         try:
             sender.send(queue, **arguments)
         except NotFound:

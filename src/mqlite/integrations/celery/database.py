@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 
 import mqlite
+from mqlite.embedded.handles import LosableHandle
 from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import django_site
@@ -94,6 +95,13 @@ class SharedDatabase:
                 self._mq = self._mq or self._open()
         return self._mq
 
+    def handle(self, *, may_be_lost: bool) -> MQ:
+        """Returns the handle. With `may_be_lost`, its writes to a file do not wait for the drive."""
+        mq = self.mq
+        if may_be_lost and self.address.kind == "sqlite" and isinstance(mq, mqlite.Embedded):
+            return LosableHandle(mq.opened)
+        return mq
+
     def _open(self) -> MQ:
         if self.address.kind == "http":
             return mqlite.connect(self.address.location, token=self.address.token, **self._options)
@@ -119,12 +127,12 @@ class SharedDatabase:
     def in_app_transaction(self) -> bool:
         return self.app_transaction_connection() is not None
 
-    def outbox_or_handle(self, connection: Any = None) -> MQ | Outbox:
+    def outbox_or_handle(self, connection: Any = None, *, may_be_lost: bool = False) -> MQ | Outbox:
         """Returns an `Outbox` if the application has an open transaction, and the handle otherwise.
         `connection` defaults to `app_transaction_connection()`."""
         connection = self.app_transaction_connection() if connection is None else connection
         if connection is None:
-            return self.mq
+            return self.handle(may_be_lost=may_be_lost)
         if self.address.kind == "http":
             raise InvalidArgument("a transaction needs a mqlite+sqlite or mqlite+postgresql broker")
         if isinstance(self._mq, mqlite.Embedded):

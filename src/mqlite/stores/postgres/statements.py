@@ -20,8 +20,6 @@ from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.stores.postgres import columns, translation
 from mqlite.stores.postgres.locking import key_locks
 
-ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
-"""An always true condition whose side effect is that the commit does not wait for the disk."""
 _GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || fifo_group"
 """An SQL expression for the name of the advisory lock on a message's FIFO group."""
 _TRY_LOCK_GROUP: Final = (
@@ -54,19 +52,13 @@ class RenderedStatement(NamedTuple):
     """Whether it neither changes nor locks rows."""
 
 
-def translate_with_locks(sql: Sql, *, async_lease_commit: bool = False) -> str:
-    """Returns the statement in PostgreSQL's dialect, with its locking clauses.
-
-    If `async_lease_commit` is true and the statement changes only leases, its commit does not wait
-    for the disk. A crash can then lose a lease, but the message is simply delivered again.
-    """
+def translate_with_locks(sql: Sql) -> str:
+    """Returns the statement in PostgreSQL's dialect, with its locking clauses."""
     # Strip trailing spaces, because the text may be stored in the database as part of a function.
     translated = translation.translate_statement(sql.postgres or sql.text).rstrip(" ")
     if sql.lock_fifo_groups:
         # The statement locks each message's FIFO group, and skips the messages of locked groups.
         translated = translated.replace("ORDER BY", f"{_TRY_LOCK_GROUP} ORDER BY")
-    if async_lease_commit and sql.only_changes_leases:
-        translated = translated.replace("RETURNING", f"AND {ASYNC_COMMIT_CONDITION} RETURNING", 1)
     return translated + _ROW_LOCK_CLAUSES.get(sql.lock_mode, "")
 
 
@@ -83,10 +75,9 @@ def qualify_tables(schema: str, sql: str) -> str:
 
 
 @cache
-def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedStatement:
+def render(schema: str, sql: Sql) -> RenderedStatement:
     """Returns the statement, ready to run on the tables in `schema`."""
-    translated = translate_with_locks(sql, async_lease_commit=async_lease_commit)
-    text = qualify_tables(schema, translated)
+    text = qualify_tables(schema, translate_with_locks(sql))
     # `never_locked_by_app` means that no application's transaction locks this statement's rows.
     never_waits = sql.lock_mode == "no_lock" or sql.never_locked_by_app or "SKIP LOCKED" in text
     return RenderedStatement(
