@@ -1,5 +1,5 @@
 """How many round trips to a libSQL server each operation takes, and what many callers reach when each
-of these takes 30 ms more.
+of these takes 30 ms more. A last table has the goals for a broker whose database is 20 ms away.
 
 .venv/bin/python -m bench.libsql
 """
@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,6 +25,9 @@ DELAY_S: Final = 0.03
 CALLERS: Final = 64
 SENDS: Final = 6_400
 LEAST: Final = 1_000
+BROKER_DELAY_S: Final = 0.02
+BROKER_SENDERS: Final = 16
+BROKER_SENDING_S: Final = 5
 
 
 def round_trips(mq: mqlite.Embedded) -> Iterator[tuple[str, int]]:
@@ -124,6 +128,47 @@ def rates(server: HranaServer) -> Iterator[Result]:
         )
 
 
+def send_through_broker(client: mqlite.Client, queue: str) -> float:
+    """Returns the sends a second of several threads."""
+
+    def send(sender: int) -> int:
+        count = 0
+        while time.perf_counter() < started + BROKER_SENDING_S:
+            with suppress(mqlite.Unavailable):
+                client.send(queue, "x", message_id=f"{sender}-{count}")
+                count += 1
+        return count
+
+    client.send(queue, "first")
+    with ThreadPoolExecutor(BROKER_SENDERS) as threads:
+        started = time.perf_counter()
+        return sum(threads.map(send, range(BROKER_SENDERS))) / (time.perf_counter() - started)
+
+
+def broker_goals(server: HranaServer) -> Iterator[Result]:
+    with (
+        mqlite.open(server.url, clock=ManualClock()) as mq,
+        mq.serving(tokens=["t"]) as url,
+        mqlite.connect(url, token="t") as client,
+    ):
+        server.delay_s = 0
+        client.create_queue("plain")
+        client.create_queue("deduplicated", dedup_window="10m")
+        client.create_queue("empty")
+        mq.maintain()
+        server.delay_s = BROKER_DELAY_S
+        for queue, least in (("plain", 350), ("deduplicated", 120)):
+            rate = send_through_broker(client, queue)
+            name = f"{queue} sends of {BROKER_SENDERS} threads through a broker"
+            yield Result(name, f"{rate:,.0f}/s", f"at least {least}/s", rate >= least)
+        client.receive("empty")
+        store: Any = mq.core.store
+        before = store.server.round_trips
+        client.receive("empty", max_messages=8)
+        trips = store.server.round_trips - before
+        yield Result("round trips of a client's empty receive", str(trips), "at most 2", trips <= 2)
+
+
 def main() -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -135,6 +180,8 @@ def main() -> None:
                 print(f"| {operation} | {trips} |")
         print()
         print_table([*rates(server)])
+        print()
+        print_table([*broker_goals(server)])
 
 
 if __name__ == "__main__":
