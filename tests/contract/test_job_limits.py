@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import mqlite
-from contract.looks import HOUR, MINUTE, SECOND, bodies, one, peeked, states
+from contract.looks import HOUR, MINUTE, SECOND, bodies, info, one, peeked, states
 from contract.ways import World
 from mqlite.queue import MQ
 from mqlite.requests.receiving import Receive
@@ -84,19 +84,11 @@ def test_a_job_that_is_put_off_gives_its_slot_back(world: World, mq: MQ) -> None
     assert states(mq, mq.enqueue("q", unique="u", debounce="1s"), other) == ["scheduled", "queued"]
 
 
-def test_limited_jobs_are_refused_in_fifo_groups_and_strict_queues(mq: MQ) -> None:
-    mq.create_queue("strict", ordering_mode="strict_fifo")
-    mq.enqueue("q", limit=ONE)
-    one(mq, "q").reject()
-    for refused in (
-        lambda: mq.enqueue("q", limit=ONE, group_id="g"),
-        lambda: mq.enqueue("strict", limit=ONE),
-        lambda: mq.redrive("q", target="strict"),
-        lambda: mq.create_queue("q", ordering_mode="strict_fifo"),
-    ):
-        with pytest.raises(mqlite.InvalidArgument, match="strict_fifo"):
-            refused()
-    assert [job.state for job in mq.list_jobs()] == ["failed"]
+def test_a_queue_with_a_limited_job_cannot_become_strict(mq: MQ) -> None:
+    job = mq.enqueue("q", limit=ONE)
+    with pytest.raises(mqlite.InvalidArgument, match=f"cannot become strict_fifo.*{job.id}"):
+        mq.create_queue("q", ordering_mode="strict_fifo")
+    assert info(mq, "q").config.ordering_mode == "standard"
 
 
 def test_canceling_a_job_with_a_stricter_limit_unblocks_the_next(mq: MQ) -> None:

@@ -380,17 +380,17 @@ def test_an_alert_passes_the_blocked_groups_of_its_queue(app, mq, world, work, o
 
 
 def test_a_refused_alert_shows_on_the_failed_job(app, mq, world, work):
-    alert = app.task(lambda job: None, name="alert", queue="alerts", limit=1)
+    alert = app.task(lambda job: None, name="alert", queue="alerts")
     book = app.task(fail, on_failure=alert)
-    mq.create_queue("alerts", ordering_mode="strict_fifo")
     app.prepare()
     job = book.enqueue()
+    mq.delete_queue("alerts")
+    mq.receive("default")[0].reject()
     for _ in range(2):
-        work(app)
         world.later(HOUR)
-    assert job.status().warning.count("on_failure job was delayed: limit cannot be combined") == 1
+    assert job.status().warning.count("on_failure job was delayed") == 1
     assert "on_failure" in world.problems()[0]
-    mq.update_queue("alerts", ordering_mode="standard")
+    mq.create_queue("alerts")
     world.later(HOUR)
     work(app)
     assert [each.state for each in mq.list_jobs("alerts")] == ["completed"]

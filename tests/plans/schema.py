@@ -38,7 +38,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_checkpoints": "step, checkpoint, wait or signal of a job",
     "mqlite_cancel_calls": "`on_cancel` job that is not enqueued yet",
     "mqlite_cancel_steps": "job of a chain that has an `on_cancel` job",
-    "mqlite_canceled_runs": "canceled run that an `on_cancel` job may wait for",
+    "mqlite_canceled_runs": "canceled run that an `on_cancel` job or its FIFO group may wait for",
     "mqlite_erasing_leases": "message whose handler has called an erasure",
     "mqlite_broadcasts": "broadcast of the last minutes",
     "mqlite_topic_histories": "topic that has `retain`; its messages are in mqlite_finished",

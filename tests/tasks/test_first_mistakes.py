@@ -354,31 +354,18 @@ def test_a_deeply_nested_list_is_refused_as_a_report():
         mq.complete_batch("q", [(1, "token")], attempts=[nested])
 
 
-@pytest.mark.parametrize(
-    ("mode", "child_queue", "fix"),
-    [
-        ("standard", "default", "child job, which"),
-        ("group_fifo", "calls", "child job in a standard queue"),
-        ("strict_fifo", "calls", "child job in a standard queue"),
-    ],
-)
-def test_a_limit_in_a_group_is_refused_with_advice_that_works(mode, child_queue, fix):
+@pytest.mark.parametrize("mode", ["standard", "group_fifo", "strict_fifo"])
+def test_a_job_can_have_a_group_and_a_limit(mode):
     app, sent = mqlite.App(), []
 
-    @app.task(queue=child_queue, limit=mqlite.limit("customer", rate=1, per="1m"))
+    @app.task(limit=mqlite.limit("customer", rate=1, per="1m"))
     def post(number: int) -> None:
         sent.append(number)
-
-    @app.task
-    def deliver(number: int) -> None:
-        running().gather("post", [post.job(number)])
 
     with testing.open_app(app):
         app.prepare()
         app.mq.update_queue("default", ordering_mode=mode)
-        with pytest.raises(mqlite.InvalidArgument, match=f"{fix}.* gather"):
-            post.using(queue="default", group_id="endpoint").enqueue(0)
-        jobs = [deliver.using(group_id="endpoint").enqueue(number) for number in range(3)]
+        jobs = [post.using(group_id="endpoint").enqueue(number) for number in range(3)]
         testing.work(app)
         assert sent == [0]
         for job in jobs:

@@ -9,18 +9,20 @@ from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.effects import LIMIT_SLOT_DUE
 from mqlite.engine.maintenance.due_times import list_due_work
+from mqlite.engine.messages.views.readiness import find_heads
 from mqlite.requests.resumable import ListSteps
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, JobState
 
 _RATE_LIMIT_STEP_MS: Final = 1000
 """The clock advances in multiples of this when a job is delayed but has no due time of its own. A
 job that waits for a rate limit is an example."""
-_WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
+_WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked", "queued")
 """The states in which a job cannot run yet.
 
 - "scheduled": the job waits for its due time.
 - "limited": the job waits because of a concurrency or rate limit.
 - "blocked": the job waits for other jobs or for a signal.
+- "queued": the job may wait for an earlier message of its FIFO group.
 """
 
 
@@ -31,7 +33,7 @@ def skip_next_delay(mq: Embedded, job_id: str, deadline: int) -> bool:
     if mq.get_job(job_id).finished or not isinstance(clock, ManualClock):
         return False
     now = clock.now()
-    due_times = {job.due_at_ms for job in _find_delayed_jobs(mq, job_id)}
+    due_times = {*_find_due_times(mq, job_id)}
     if 0 in due_times:
         due_times.remove(0)
         due_times.add(_find_next_step(mq, now, deadline))
@@ -57,12 +59,12 @@ def _find_next_step(mq: Embedded, now: int, deadline: int) -> int:
     return now + steps * _RATE_LIMIT_STEP_MS
 
 
-def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
-    """Yields the scheduled and limited jobs that the job `job_id` might be waiting for. Advancing
-    the clock may let these jobs run.
+def _find_due_times(mq: Embedded, job_id: str) -> Generator[int]:
+    """Yields the due times of the delayed work that the job `job_id` might be waiting for, and 0
+    for each limited job. Advancing the clock may let that work run.
 
-    The search covers the job's workflow. A job can also start child jobs and wait for them, so the
-    search covers the workflows of such children too.
+    The search covers the job's workflow. A job can also wait for its child jobs, or for the head of
+    its FIFO group, so the search covers their workflows too.
     """
     seen_ids = set()
     pending_ids = [job_id]
@@ -70,13 +72,22 @@ def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
         current_id = pending_ids.pop()
         if current_id in seen_ids:
             continue
+        seen_ids.add(current_id)
+        seqs = []
         for state in _WAITING_STATES:
             for job in _list_workflow_jobs(mq, current_id, state):
                 seen_ids.add(job.id)
-                if state == "blocked":
+                if state == "queued":
+                    seqs.append(job.seq_number)
+                elif state == "blocked":
                     pending_ids += _awaited_child_ids(mq, job)
                 else:
-                    yield job
+                    yield job.due_at_ms
+        for head_id, due_at in mq.core.store.run(find_heads(seqs)) if seqs else ():
+            if head_id:
+                pending_ids.append(head_id)
+            elif due_at:
+                yield due_at
 
 
 def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:

@@ -16,7 +16,7 @@ _MAX_DECODED_BYTES: Final = 16 * 1024 * 1024
 
 
 class BulkCursor(msgspec.Struct):
-    """Every value is a sequence number."""
+    """Every value but `started_at` is a sequence number."""
 
     highest_seq: int
     """The action ignores what was sent after its start."""
@@ -28,6 +28,8 @@ class BulkCursor(msgspec.Struct):
     """What was chosen, and is not changed yet."""
     needed: list[int] = []
     """The chosen jobs that a delete returns to, once the pending ones no longer need them."""
+    started_at: int = 0
+    """Durations before now count from this time, so that a period does not move between steps."""
 
     @property
     def has_work(self) -> bool:
@@ -41,7 +43,12 @@ class BulkCursor(msgspec.Struct):
         """Returns "" at the end of the action."""
         if self.is_at_end:
             return ""
-        lists = [self.highest_seq, self.position], self.decided, self.pending, self.needed
+        lists = (
+            [self.highest_seq, self.position, self.started_at],
+            self.decided,
+            self.pending,
+            self.needed,
+        )
         # Differences between neighbours repeat, and so compress well.
         differences = [[b - a for a, b in pairwise([0, *seqs])] for seqs in lists]
         return base64.urlsafe_b64encode(zlib.compress(msgspec.json.encode(differences))).decode()
@@ -56,9 +63,9 @@ class BulkCursor(msgspec.Struct):
             lists = [
                 [*accumulate(each)] for each in msgspec.json.decode(data, type=list[list[int]])
             ]
-            (highest_seq, position), decided, pending, needed = lists
+            (highest_seq, position, started_at), decided, pending, needed = lists
             if all(0 <= seq < MAX_INT64 for seqs in lists for seq in seqs):
-                return cls(highest_seq, position, decided, pending, needed)
+                return cls(highest_seq, position, decided, pending, needed, started_at)
         except (ValueError, zlib.error, msgspec.DecodeError):
             pass
         raise InvalidArgument(
