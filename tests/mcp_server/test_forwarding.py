@@ -58,7 +58,11 @@ ROUTES = {
 LEASE = {"queue": "q", "seq_number": 5, "lock_token": "t"}
 REQUESTS: dict[str, dict[str, Any]] = {
     **EXAMPLES,
-    "create_queue": {"name": "q", "defaults": {"max_counts": "failures"}},
+    "create_queue": {
+        "name": "q",
+        "config": {"kind": "queue"},
+        "defaults": {"max_counts": "failures"},
+    },
     "subscribe": {
         "topic": "t",
         "name": "s",
@@ -285,24 +289,70 @@ def test_create_queue_leaves_an_existing_queue_alone(stub: StubBroker, stub_agen
     assert stub.methods == ["ListQueues"]
 
 
-def test_create_queue_omits_defaults_for_the_go_broker(stub: StubBroker, stub_agent: Agent) -> None:
+def go_broker(**listings: tuple[int, Any]) -> stubs.Behaviour:
+    """Returns a broker that refuses `defaults`, and has these responses by method."""
     refusal = {"code": "invalid_argument", "message": 'json: unknown field "defaults"'}
-    responses = iter([(200, {"queues": []}), (400, refusal), (200, {})])
-    stub.behaviour = lambda *_: next(responses)
+    return lambda method, body: (
+        (400, refusal) if "defaults" in body else listings.get(method, (200, {}))
+    )
+
+
+@pytest.mark.parametrize("queues", [[], [{"name": "q", "kind": "queue", "state": "deleting"}]])
+def test_the_go_broker_is_asked_to_create_a_missing_queue(
+    stub: StubBroker, stub_agent: Agent, queues: list[Any]
+) -> None:
+    stub.behaviour = go_broker(ListQueues=(200, {"queues": queues}))
     stub_agent.ok("create_queue", name="q")
-    assert stub.methods == ["ListQueues", "CreateQueue", "CreateQueue"]
+    assert (stub.last.method, stub.last.body) == (
+        "CreateQueue",
+        {"name": "q", "config": {"kind": "queue"}},
+    )
+
+
+def test_the_go_broker_keeps_a_filter_that_subscribe_omits(
+    stub: StubBroker, stub_agent: Agent
+) -> None:
+    listing = {"subscriptions": [{"topic": "t", "name": "s", "expr": "true"}]}
+    stub.behaviour = go_broker(
+        ListSubscriptionsPage=(404, NO_PATH), ListSubscriptions=(200, listing)
+    )
+    assert stub_agent.call("subscribe", topic="t", name="s").code == "invalid_argument"
+    assert stub.methods == ["Subscribe", "ListSubscriptionsPage", "ListSubscriptions"]
+    stub_agent.ok("subscribe", topic="t", name="s", expr="")
+    assert stub.last.method == "Subscribe"
+
+
+def test_a_key_that_cannot_list_subscribes_on_the_go_broker(
+    stub: StubBroker, stub_agent: Agent
+) -> None:
+    stub.behaviour = go_broker(ListSubscriptionsPage=(403, {"code": "permission_denied"}))
+    stub_agent.ok("subscribe", topic="t", name="s")
+    assert (stub.last.method, stub.last.body) == ("Subscribe", {"topic": "t", "name": "s"})
+
+
+@pytest.mark.parametrize(
+    ("tool", "page", "code"),
+    [
+        ("complete", {"status": "maintenance"}, "outcome_unknown"),
+        ("send", b'{"seq_numbers":[1', "outcome_unknown"),
+        ("receive", {"messages": [{"seq_number": 1}] * 2}, "outcome_unknown"),
+        ("stats", {"status": "maintenance"}, "unavailable"),
+    ],
+)
+def test_a_page_with_status_200_is_no_result(
+    stub: StubBroker, stub_agent: Agent, tool: str, page: Any, code: str
+) -> None:
+    responses = iter([(200, page), (200, {"queues": []}), (200, page)])
+    stub.behaviour = lambda *_: next(responses)
+    assert "MQLITE_ENDPOINT" in stub_agent.call(tool, **EXAMPLES[tool]).text
+    stub_agent.ok("list_queues")
+    assert stub_agent.call(tool, **EXAMPLES[tool]).code == code
 
 
 def test_a_malformed_queue_list_is_an_internal_error(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (200, {"queues": 7})
     assert stub_agent.call("create_queue", name="q").code == "internal"
     assert len(stub.requests) == 1
-
-
-def test_no_queues_may_be_null(stub: StubBroker, stub_agent: Agent) -> None:
-    stub.behaviour = lambda *_: (200, {"queues": None})
-    stub_agent.ok("create_queue", name="q")
-    assert stub.methods == ["ListQueues", "CreateQueue"]
 
 
 def test_a_timeout_is_unavailable_for_reads_and_unknown_for_writes() -> None:

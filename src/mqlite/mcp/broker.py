@@ -24,7 +24,7 @@ from mqlite.client.error_responses import (
 from mqlite.client.retries import Attempt
 from mqlite.client.sync_pool import BrokerConnectionPool
 from mqlite.client.target import ClientConfig
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, PermissionDenied, Unsupported
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety, Rpc
@@ -44,8 +44,12 @@ def tool_error(code: str, text: str) -> ToolError:
     return ToolError(f"error: {code}: {text}")
 
 
-class UnknownFieldError(ToolError):
-    """The broker does not know a field of the request."""
+class _UnsupportedError(ToolError, Unsupported):
+    """The broker lacks the operation or one of its fields. The library's requests may handle that."""
+
+
+class _DeniedError(ToolError, PermissionDenied):
+    """The token does not allow the request. The library's requests may handle that."""
 
 
 def validate_endpoint_setting(text: str) -> str:
@@ -160,8 +164,9 @@ def _error_for_response(response: Response) -> ToolError:
         return _not_a_broker_error(response)
     lacks_operation = older_brokers.lacks_operation(response.status, envelope.message)
     error = tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
-    lacks_field = older_brokers.find_unknown_field(response.status, envelope.message)
-    return UnknownFieldError(*error.args) if lacks_field else error
+    if lacks_operation or older_brokers.find_unknown_field(response.status, envelope.message):
+        return _UnsupportedError(*error.args)
+    return _DeniedError(*error.args) if envelope.code == PermissionDenied.code else error
 
 
 def _not_a_broker_error(response: Response) -> ToolError:
