@@ -24,7 +24,7 @@ from bench.harness import Result, print_table, queue_on_disk, ratio_of_rates, se
 from mqlite.clock import SystemClock
 from mqlite.engine.columns import sender_column_values
 from mqlite.engine.messages import settle_batch
-from mqlite.engine.messages.claim_sql import LEASE_BATCH, LEASE_ONE
+from mqlite.engine.messages.claim_sql import LEASE_BATCH, LEASE_ONE, SELECT_LEASED_BATCH
 from mqlite.engine.messages.insertion import INSERT_MESSAGES_PREFIX, UNGROUPED_PLACEHOLDERS
 from mqlite.engine.messages.settle import COMPLETE
 from mqlite.engine.state.receipts import INSERT_RECEIPT
@@ -94,8 +94,9 @@ class Bare:
         execute = self._cursor.execute
         for _ in range(times):
             execute("BEGIN IMMEDIATE")
-            claim = (LATER, secrets.token_hex(12), 1, NOW, 100, MAX_RESPONSE_BYTES)
-            rows = execute(LEASE_BATCH.text, claim).fetchall()
+            prefix = secrets.token_hex(12)
+            execute(LEASE_BATCH.text, (LATER, prefix, 1, NOW, 100, MAX_RESPONSE_BYTES))
+            rows = execute(SELECT_LEASED_BATCH.text, (1, LATER, prefix)).fetchall()
             execute("COMMIT")
             held = json.dumps({row[0]: row[6] for row in rows})
             execute("BEGIN IMMEDIATE")

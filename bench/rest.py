@@ -116,10 +116,11 @@ def in_the_program() -> Result:
         def with_sqlite(times: int) -> None:
             for _ in range(times):
                 bare.execute("BEGIN IMMEDIATE")
-                first = (1, NOW, BATCH, MAX_RESPONSE_BYTES)
-                claimed = bare.execute(
-                    claim_sql.LEASE_BATCH.text, (LATER, token_hex(12), *first)
-                ).fetchall()
+                prefix = token_hex(12)
+                lease = (LATER, prefix, 1, NOW, BATCH, MAX_RESPONSE_BYTES)
+                bare.execute(claim_sql.LEASE_BATCH.text, lease)
+                select = claim_sql.SELECT_LEASED_BATCH.text
+                claimed = bare.execute(select, (1, LATER, prefix)).fetchall()
                 bare.execute("COMMIT")
                 bare.execute("BEGIN IMMEDIATE")
                 seqs = json.dumps([row[0] for row in claimed])
