@@ -1,9 +1,9 @@
-"""Releases the leases of claims whose connection was lost.
+"""Releases the leases of claims whose response was lost, or came after their leases had ended.
 
 Such a claim may have committed, although no receiver has its messages. The expiry of their leases
 would use up an attempt, so a job with a single attempt would fail without having begun.
 
-The store remembers how to undo each such claim, and does so before its next operation of any kind.
+The store remembers how to undo each such claim, and does so before its next operation that writes.
 So the undo survives an outage, and precedes both the claim's retry and this process's maintenance.
 """
 
@@ -33,11 +33,11 @@ class LostClaims:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._undos: dict[Operation[int], _NextTry] = {}
+        self._undos: dict[UndoIfLost, _NextTry] = {}
 
     def add(self, claim: UndoIfLost) -> None:
-        due_at = self._clock.elapsed() + claim.delay_ms
-        self._undos[claim.build_undo()] = _NextTry(due_at, _RECHECK_PAUSES_MS)
+        delay_ms = min(claim.delay_ms, claim.expires_at - self._clock.now())
+        self._undos[claim] = _NextTry(self._clock.elapsed() + delay_ms, _RECHECK_PAUSES_MS)
 
     @property
     def is_any_due(self) -> bool:
@@ -46,16 +46,16 @@ class LostClaims:
     def undo_due(self, run: Callable[[Operation[int]], int]) -> None:
         """Passes each due undo to `run`, which returns how many messages it has released. If `run`
         raises, the undo stays due."""
-        for undo, pauses_ms in self._find_due():
-            if run(undo) or not pauses_ms:
-                self._undos.pop(undo, None)
+        for claim, pauses_ms in self._find_due():
+            if run(claim.build_undo()) or not pauses_ms:
+                self._undos.pop(claim, None)
             else:
-                self._undos[undo] = _NextTry(self._clock.elapsed() + pauses_ms[0], pauses_ms[1:])
+                self._undos[claim] = _NextTry(self._clock.elapsed() + pauses_ms[0], pauses_ms[1:])
 
-    def _find_due(self) -> list[tuple[Operation[int], tuple[int, ...]]]:
+    def _find_due(self) -> list[tuple[UndoIfLost, tuple[int, ...]]]:
         now = self._clock.elapsed()
         return [
-            (undo, pauses_ms)
-            for undo, (due_at, pauses_ms) in self._undos.copy().items()
+            (claim, pauses_ms)
+            for claim, (due_at, pauses_ms) in self._undos.copy().items()
             if due_at <= now
         ]
