@@ -40,6 +40,15 @@ def test_tracebacks_are_printed_as_harmless_text(ok, failed: mqlite.Job):
     assert " ran=1.5s " in line
 
 
+def test_a_retry_takes_the_period_of_the_failures(ok, cli: Run, failed):
+    retry = "bulk", "retry", "--dry-run", "--since", "2001-01-01T00:00:00Z"
+    assert ok(*retry).endswith(" would_retry=3\n")
+    assert ok(*retry, "--until", "2001-01-02T00:00:00Z").endswith(" would_retry=0\n")
+    for empty in "--since=", "--until=":
+        assert "duration before now" in cli(*retry, empty).err
+    assert "--since" in cli("bulk", "delete", "--since", "1h").err
+
+
 def test_a_group_is_listed_and_retried(ok, cli: Run, failed):
     first = ok("failure-groups").splitlines()[0]
     group = first.split()[0]

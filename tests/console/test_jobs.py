@@ -5,9 +5,13 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 import mqlite
-from console.conftest import on_both_stores
+from console.conftest import on_both_stores, serving
 from console.tab import Tab
 from mqlite.embedded import Embedded
+
+LOCAL_TIME = (
+    "(ms) => new Date(ms - new Date(ms).getTimezoneOffset() * 60000).toISOString().slice(0, 16)"
+)
 
 
 def book(mq: Embedded) -> None:
@@ -131,6 +135,35 @@ def test_the_message_of_a_failed_job_is_called_failed_and_retried(tab: Tab, mq: 
     tab.answer("Retry")
     tab.see("1 retried")
     assert mq.list_jobs(state="canceled") == []
+
+
+def test_a_bulk_retry_can_be_limited_to_the_failures_of_a_period(chromium) -> None:
+    with (
+        mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq,
+        serving(mq, tokens="off") as url,
+        Tab.opened(chromium, url) as tab,
+    ):
+        retry_the_second_of_three_days(tab, mq)
+
+
+def retry_the_second_of_three_days(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("hooks")
+    jobs, days = [], []
+    for _ in range(3):
+        days.append(tab.page.evaluate(LOCAL_TIME, mq.clock.advance(86_400_000) - 60_000))
+        jobs.append(mq.enqueue("hooks"))
+        mq.receive("hooks")[0].reject("Gone")
+    tab.go("#/jobs?state=failed")
+    tab.click("Retry matching")
+    tab.see("3 jobs will be retried")
+    tab.fill("Until", days[2])
+    tab.see("since must be given")
+    tab.fill("Only if last failed since", days[1])
+    tab.see("1 job will be retried")
+    tab.check_looks()
+    tab.answer("Retry 1")
+    tab.see("1 retried")
+    assert [mq.get_job(job).state for job in jobs] == ["failed", "queued", "failed"]
 
 
 @on_both_stores

@@ -257,6 +257,21 @@ class Cases(SimpleTestCase):
         with pytest.raises(mqlite.InvalidArgument, match="already belongs to"):
             task_options(aliases="short")(classes)
 
+    def test_jobs_of_a_transaction_keep_their_order_and_their_limit(self) -> None:
+        calls = [job(note, number) for number in range(3)]
+        for call in calls:
+            call.message.group_id, call.limit = "shop", mqlite.limit("shop", rate=2, per="1d")
+        with transaction.atomic():
+            jobs = self.mq.join(connection).enqueue_batch(calls)
+        testing.work(self.mq)
+        assert (seen, self.mq.get_job(jobs[2]).state) == ([0, 1], "limited")
+        self.mq.set_limit("shop", rate=9)
+        self.addCleanup(self.mq.reset_limit, "shop")
+        self.mq.rerun_job(jobs[0])
+        assert [each.group_id for each in self.mq.peek("default")] == ["shop"] * 2
+        testing.work(self.mq)
+        assert seen == [0, 1, 2, 0]
+
     def test_a_canceled_chain_runs_its_cleanup(self) -> None:
         cleanup = job(count_groups)
         [step] = self.mq.enqueue_batch(mqlite.chain(job(note), on_cancel=cleanup))

@@ -9,7 +9,9 @@ from .jobs import FINISHED
 
 
 def _with_descendants(job):
-    return [job, *(each for child in job.children for each in _with_descendants(child))]
+    """Leaves out a shared child that the cancel has spared."""
+    children = [child for child in job.children if child.state in FINISHED]
+    return [job, *(each for child in children for each in _with_descendants(child))]
 
 
 class CleanupJobModel(BulkJobModel):

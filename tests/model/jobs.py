@@ -365,9 +365,8 @@ class JobModel:
         choice, name = self.random.choice, f"job {next(self.numbers)}"
         recent = [*[*self.jobs][-6:], *(each.id for each in batch)]
         options: dict[str, Any] = {"id": name, "retain": choice((1, 9))}
-        options |= choice(
-            ({}, {"group_id": choice("gh")}, *({"limit": each} for each in self.limits))
-        )
+        options |= choice(({}, {}, *({"limit": each} for each in self.limits)))
+        options |= choice(({}, {}, {"group_id": choice("gh")}))
         options |= choice(({}, {}, {}, {"ttl": choice((2, 15))}))
         options |= choice(({}, {}, {"priority": choice((-1, 1, 2))}))
         options |= choice(({}, {}, {}, {"delay": choice((1, 8))}))
@@ -559,11 +558,21 @@ class JobModel:
     def _compare_limits(self, found: dict[str, mqlite.Job], held: set[str]) -> None:
         self._forget_uses()
         for limit in self.limits:
-            states = [
-                job.state
-                for job in found.values()
-                if job.limit_key == limit.key and job.id not in held
-            ]
+            jobs = [job for job in self._under(limit) if job.given.id not in held]
+            states = [found[job.given.id].state for job in jobs if not self._is_behind(job, found)]
             taken = sum(state in ("queued", "running", "deferred") for state in states)
-            room = self._room(limit, taken)
-            assert room == 0 if "limited" in states else room >= 0, (limit, room)
+            # A group's new head is queued without a slot, until a claim reaches it.
+            in_groups = sum(
+                found[job.given.id].state == "queued" and not self._is_behind(job, found)
+                for job in jobs
+                if job.given.message.group_id
+            )
+            assert self._room(limit, taken - in_groups) >= 0, limit
+            assert "limited" not in states or self._room(limit, taken) <= 0, limit
+
+    def _is_behind(self, job: Expected, found: dict[str, mqlite.Job]) -> bool:
+        """Whether a ready job waits for the head of its group, and so must not wait for a slot."""
+        if job.state != "ready" or self._is_head(job):
+            return False
+        assert found[job.given.id].state != "limited", f"{job.given.id} competes behind its head"
+        return True

@@ -99,11 +99,10 @@ class RerunJobModel(ControlledJobModel):
         given = job.given
         # A redrive leaves the key behind, except a debounce key in its own queue.
         has_key = job.debounced or not job.redriven
-        group_id = given.message.group_id if job.dead_letter else ""
         return mqlite.OutJob(
             id=new_id,
             queue=job.queue,
-            message=replace(given.message, body=job.body, group_id=group_id),
+            message=replace(given.message, body=job.body),
             retain_ms=given.retain_ms,
             unique=given.unique if has_key else "",
             limit=given.limit,

@@ -47,6 +47,8 @@ class SharedJobModel(ControlledJobModel):
             return job
         limit = replace(job.limit, share=self.random.choice(("", "x", "y")))
         print("   share", limit.share)
+        if job.limit == FLOODED:  # The check of turns takes each queued job for a holder.
+            job = replace(job, message=replace(job.message, group_id=""))
         return replace(job, limit=limit, queue="plain" if job.limit == FLOODED else job.queue)
 
     def _waits_for_turn(self, job):
@@ -67,7 +69,17 @@ class SharedJobModel(ControlledJobModel):
             if info.shares or any(job.given.limit.share for job in jobs):
                 shown = Counter({(each.name, "ready"): each.waiting for each in info.shares})
                 shown.update({(each.name, "running"): each.running for each in info.shares})
-                assert shown == Counter((job.given.limit.share, job.state) for job in jobs), info
+                # A job in a group is listed only once it has competed for a slot.
+                certain = [
+                    job
+                    for job in jobs
+                    if not job.given.message.group_id or found[job.given.id].state != "queued"
+                ]
+                least, most = (
+                    Counter((job.given.limit.share, job.state) for job in each)
+                    for each in (certain, [j for j in jobs if not self._is_behind(j, found)])
+                )
+                assert least <= shown <= most, info
         self._compare_turns(found)
 
     def _compare_turns(self, found):

@@ -57,8 +57,6 @@ class WeightedJobModel(SharedJobModel):
 
     def _some_job(self, queue, *args, **options):
         job = ControlledJobModel._some_job(self, self.random.choice(self.queues), *args, **options)
-        if job.message.group_id:
-            return job
         limit = self._some_limit()
         print("  ", limit.share, limit.cost)
         return replace(job, limit=limit)
@@ -143,6 +141,7 @@ class WeightedJobModel(SharedJobModel):
 
     def _is_stalled(self):
         jobs = [job for job in self._ready() if super(WeightedJobModel, self)._may_start(job)]
+        jobs = [job for job in jobs if self._is_head(job) and not self._group_runs(job)]
         jobs = [job for job in jobs if not self._is_capped(job)]
         return any(job.queue not in self.paused for job in jobs) and all(map(self._fits, jobs))
 

@@ -26,6 +26,25 @@ def test_a_later_job_overtakes_a_retry_under_a_limit_but_not_in_a_group(app, opt
     assert applied == order
 
 
+@pytest.mark.parametrize("wait", ["rate", "sleep", "child", "message"])
+def test_a_result_skips_the_waits_of_the_head_of_its_group(app, wait):
+    child = app.task(lambda: None, name="child").using(delay="1h")
+
+    @app.task(limit=mqlite.limit("api", rate=1) if wait == "rate" else None)
+    def apply(number: int):
+        if wait == "sleep":
+            mqlite.current_task().sleep("settle", "1h")
+        elif wait == "child":
+            mqlite.current_task().gather("hosts", [child.job()])
+        return number
+
+    if wait == "message":
+        app.prepare()
+        app.mq.send("default", json={"args": [0]}, subject=apply.name, group_id="a", delay="1h")
+    jobs = [apply.using(group_id="a").enqueue(number) for number in range(3)]
+    assert jobs[-1].result() == 2
+
+
 def test_a_group_waits_behind_a_delayed_message(mq):
     mq.create_queue("accounts")
     mq.send("accounts", "remind", group_id="ada", delay="1d")
