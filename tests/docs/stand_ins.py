@@ -52,6 +52,9 @@ class Http:
         response.headers["Retry-After"], response._content = "30", b"a body"
         return response
 
+    def post(self, url: str, **options: Any) -> requests.Response:
+        return self.get(url)
+
 
 def llm(prompt: str, max_tokens: int) -> SimpleNamespace:
     usage = SimpleNamespace(total_tokens=(len(prompt) + max_tokens) // 4)

@@ -1,9 +1,11 @@
 """The guides' recipes, next to services that fail or respond at the same moment."""
 
 import asyncio
+import json
 import socket
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import chdir, suppress
+from email.utils import formatdate
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from types import SimpleNamespace
@@ -13,9 +15,10 @@ import requests
 
 import mqlite
 from mqlite import testing
+from mqlite.clock import SystemClock
 from support import patience, postgres
 
-from . import pages
+from . import pages, stand_ins
 
 
 def recipe(page, function, **names):
@@ -123,46 +126,84 @@ def test_a_lost_response_changes_no_branch_and_each_call_has_its_own_key(
     assert (job.status().attempts, job.status().error) == (2, "Refunded" * (function == "deliver"))
 
 
-def declare_notify(app, status_of):
-    """Returns the recipe's function, and the time, URL and event of each request that it causes."""
-    posted = []
+@pytest.fixture
+def webhooks(tmp_path):
+    """Returns the recipe with its app, and the time, URL and order of each request that it makes.
+    `responses` has the status and headers of an order's first responses."""
+    app, posted, responses = mqlite.App(), [], defaultdict(list)
 
-    def post(url, data, timeout):
-        posted.append((app.mq.clock.now(), url, data))
+    def post(url, data, **options):
+        order = json.loads(data)["placed"]
+        posted.append((app.mq.clock.now(), url, order))
         response = requests.Response()
-        response.status_code = status_of(data)
+        response.status_code, response.headers = (responses[order] or [(200, {})]).pop(0)
         return response
 
-    return recipe("docs/rate-limits.md", "notify", app=app, http=SimpleNamespace(post=post)), posted
+    # An outbox stamps messages with the real time. They are due only if this clock is ahead.
+    clock = testing.ManualClock(SystemClock().now() + 60_000)
+    with (
+        chdir(tmp_path),
+        mqlite.open(stand_ins.DATABASE, clock=clock) as mq,
+        stand_ins.application() as names,
+        testing.open_app(app, mq),
+    ):
+        names |= {"app": app, "http": SimpleNamespace(post=post)}
+        place_order = recipe("docs/rate-limits.md", "place_order", **names)
+        app.prepare()
+
+        def work(*pauses):
+            for pause in pauses:
+                testing.work(app)
+                testing.later(app, pause)
+
+        yield SimpleNamespace(
+            mq=mq, place_order=place_order, work=work, posted=posted, responses=responses
+        )
 
 
-def test_webhooks_keep_the_order_of_each_url_and_the_rate_of_each_customer(app):
-    statuses = {"a0": [503]}
-    notify, posted = declare_notify(app, lambda event: (statuses.get(event) or [200]).pop())
-    for number in range(6):
-        for customer, url in [(7, "a"), (7, "b"), (8, "c")]:
-            notify(customer, url, f"{url}{number}")
+def test_webhooks_keep_the_order_of_each_url_and_the_rate_of_each_customer(webhooks):
+    webhooks.responses[1] = [(500, {}), (301, {})]
     for _ in range(6):
-        testing.work(app)
-        testing.later(app, "1s")
+        for customer, url in [(7, "a"), (7, "b"), (8, "c")]:
+            webhooks.place_order(customer, url)
+    webhooks.work(*["1s"] * 12)
 
-    for url in "abc":
-        retried = ["a0"] if url == "a" else []
-        events = [event for _, each, event in posted if each == url]
-        assert events == retried + [f"{url}{number}" for number in range(6)]
+    posted = webhooks.posted
+    for first, url in enumerate("abc", 1):
+        retried = [1, 1] if url == "a" else []
+        assert [order for _, each, order in posted if each == url] == [
+            *retried,
+            *range(first, 19, 3),
+        ]
     for urls in ("ab", "c"):
         assert max(Counter(time for time, url, _ in posted if url in urls).values()) == 5
-    assert Counter(time for time, _, _ in posted)[posted[0][0]] == 10
 
 
-def test_a_webhook_that_keeps_failing_holds_its_url_only_for_its_own_retries(app):
-    notify, posted = declare_notify(app, lambda event: 500 if event == "bad" else 200)
-    notify(7, "a", "bad")
-    notify(7, "a", "good")
-    for _ in range(10):
-        testing.work(app)
-        testing.later(app, "1h")
-    assert [event for _, _, event in posted] == ["bad"] * 10 + ["good"]
+@pytest.mark.parametrize(
+    ("status", "header", "seconds"), [(429, "90", 90), (503, "date", 90), (429, "soon", 60)]
+)
+def test_webhooks_obey_retry_after_for_the_whole_customer(webhooks, status, header, seconds):
+    if header == "date":
+        header = formatdate(SystemClock().now() / 1000 + seconds + 10, usegmt=True)
+    webhooks.responses[1] = [(status, {"Retry-After": header})]
+    webhooks.place_order(7, "a")
+    webhooks.work("1s")
+    webhooks.place_order(7, "b")
+    webhooks.work(seconds - 20, "1s")
+    assert len(webhooks.posted) == 1
+    webhooks.work("40s", "1s")
+    assert sorted(order for _, _, order in webhooks.posted) == [1, 1, 2]
+
+
+def test_webhooks_that_have_used_up_their_retries_are_resent_in_order(webhooks):
+    for order in 1, 2:
+        webhooks.responses[order] = [(429, {"Retry-After": "5"})] * 21
+        webhooks.place_order(7, "a")
+    webhooks.work(*["1m"] * 43)
+    webhooks.place_order(7, "a")
+    assert webhooks.mq.retry_matching(since="1h") == 2
+    webhooks.work("1s")
+    assert [order for _, _, order in webhooks.posted] == [1] * 21 + [2] * 21 + [1, 2, 3]
 
 
 def declare_buy(app, get_quote):

@@ -18,6 +18,8 @@ def test_a_failure_is_found_read_and_retried(agent: Agent, mq: Embedded) -> None
     [attempt] = agent.ok("list_attempts", id=group["job_id"])["attempts"]
     assert attempt["traceback"] == "in address_of"
     assert agent.call("bulk_step", action="delete").code == "invalid_argument"
+    assert agent.ok("bulk_step", action="retry", since_ms=1, until_ms=2)["count"] == 0
+    assert agent.ok("bulk_step", action="retry", since_ago_ms=60_000, dry_run=True)["count"] == 1
     assert agent.ok("bulk_step", action="retry", group=group["id"])["count"] == 1
     assert agent.ok("list_task_stats")["tasks"][0]["counts"]["queued"] == 1
 
