@@ -64,6 +64,7 @@ ENDPOINTS = [
             "ListTopics",
             "CreateSchedule",
             "StoreDeclarations",
+            "CompareDeclarations",
             "GetSchedule",
             "UpdateSchedule",
             "DeleteSchedule",

@@ -66,6 +66,7 @@ NEEDED: Final = {
         "AppendItem",
         "ListItems",
         "ReadEvents",
+        "StoreDeclarations",
     ),
 }
 

@@ -247,6 +247,8 @@ def test_a_renamed_or_moved_task_leaves_no_gap(
         app.task(daily, every="1d", **{"name": "old"} | options)
         app.prepare()
         [schedule] = mq.list_schedules()
+        assert schedule.paused == bool(options)
+        mq.resume_schedule(schedule.name)
         for _ in range(days):
             world.later(DAY)
             work(app)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 import mqlite
+from mqlite.types.controls import FailureHandler
 from released import recordings
 from released.history import PREVIOUS_FORMAT
 from support import postgres
@@ -459,6 +461,7 @@ def test_a_wrong_failure_handler_in_the_settings_is_named(tmp_path):
 
 
 ENDS_DURING_AN_OUTAGE = """
+from contextlib import ExitStack
 from pathlib import Path
 import mqlite
 from mqlite.integrations.django import task_options
@@ -594,3 +597,77 @@ def test_the_stored_delay_of_a_queue_also_follows_a_crash(tmp_path):
         [message] = mq.peek("default")
         assert message.visible_at_ms - message.enqueued_at_ms > 3_600_000
         assert "retry_delay failed" not in worker.stderr
+
+
+RELEASED_TASKS = """
+import os
+from mqlite.integrations.django import task_options
+from mqlite.integrations.django.compat import base
+
+@base.task
+def alert(job): ...
+
+@base.task
+def page(job): ...
+
+@base.task
+@task_options(cron=f"0 {os.environ['RELEASE']} 1 1 *")
+def nightly(): ...
+"""
+
+
+@pytest.mark.parametrize("flags", [["--processes", "1"], ["--in-process"]])
+def test_an_old_worker_undoes_no_deploy_until_the_newer_one_stops(tmp_path, monkeypatch, flags):
+    def start(release):
+        monkeypatch.setenv("RELEASE", release)
+        known = {each.id for each in mq.list_workers()}
+        command = [sys.executable, "-m", "django", "mqlite_worker", *flags]
+        worker = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=environment()))
+        stack.callback(worker.terminate)
+        eventually(lambda: {each.id for each in mq.list_workers()} - known)
+        return worker
+
+    def run_late_task(queue):
+        """Its module is imported at its first job."""
+        job = mq.enqueue(queue, json={}, subject="shop.late.export")
+        eventually(lambda: mq.get_job(job).state == "failed")
+
+    def stored():
+        [value] = mq.get_values([FailureHandler.key_of("shop.late.export")]).values()
+        handler = json.loads(value.data)["job"]["message"]["subject"]
+        return mq.list_schedules()[0].cron, mq.list_queues()[0].config.lock_duration_ms, handler
+
+    (tmp_path / "shop").mkdir()
+    for name, source in ("__init__", ""), ("tasks", RELEASED_TASKS), ("late", LATE):
+        (tmp_path / "shop" / f"{name}.py").write_text(source)
+    more = """
+import os
+RELEASE = int(os.environ["RELEASE"])
+INSTALLED_APPS += ["shop"]
+TASKS["default"]["QUEUES"] += [f"release{RELEASE}"]
+TASKS["default"]["OPTIONS"] = {
+    "QUEUE": {"lock_duration": f"{RELEASE}m"},
+    "ON_FAILURE": "shop.tasks." + ("alert", "page")[RELEASE - 1],
+}
+"""
+    write_settings(tmp_path, {"default": SQLITE}, more)
+    monkeypatch.setenv("RELEASE", "1")
+    manage(tmp_path, "migrate")
+    with mqlite.open(tmp_path / "site.db") as mq, ExitStack() as stack:
+        old = start("1")
+        run_late_task("release1")
+        old.terminate()
+        old.wait(PATIENCE_S)
+        new = start("2")
+        run_late_task("release2")
+        eventually(lambda: "shop.late.export" in mq.list_workers()[0].tasks_with_handlers)
+        start("1")
+        run_late_task("release1")
+        assert stored() == ("0 2 1 1 *", 120_000, "shop.tasks.page")
+        new.terminate()
+        eventually(lambda: stored() == ("0 1 1 1 *", 60_000, "shop.tasks.alert"))
+
+        mq.update_queue("default", lock_duration="5m")
+        assert manage(tmp_path, "migrate", "--check").returncode == 0
+        assert manage(tmp_path, "migrate").returncode == 0
+        assert stored()[1] == 300_000

@@ -444,7 +444,13 @@ def replaying(mq, name):
         mq.cancel_replay("late")
     mq.unsubscribe(name, "late", discard_messages=True)
     mq.do(topics.DeleteSubscription(topic=name, name="first", force=True))
-    mq.do(declaring.StoreDeclarations(values=[declaring.SetValue(key=name, data=b"1")]))
+    for hour in 1, 2:
+        app = mqlite.App(mq, queues=[f"{name}.tasks"], lock_duration=f"{hour}m")
+        app.task(lambda: None, name=name, queue=f"{name}.tasks", cron=f"0 {hour} 1 1 *")
+        app.prepare()
+    mq.do(activity.Heartbeat(worker=WorkerReport(id=name, declaration_digests=["0"])))
+    mq.do(declaring.CompareDeclarations(names=[name]))
+    mq.delete_queue(f"{name}.tasks")
     mq.delete_topic(name, discard_messages=True)
 
 

@@ -40,6 +40,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_cancel_steps": "job of a chain that has an `on_cancel` job",
     "mqlite_canceled_runs": "canceled run that an `on_cancel` job or its FIFO group may wait for",
     "mqlite_erasing_leases": "message whose handler has called an erasure",
+    "mqlite_declarations": "task, queue of tasks or cron function, with what code has recently declared for it",
     "mqlite_broadcasts": "broadcast of the last minutes",
     "mqlite_topic_histories": "topic that has `retain`; its messages are in mqlite_finished",
     "mqlite_replays": "running or recent replay, with its position",
@@ -76,7 +77,7 @@ MARKERS = {
     "mqlite_messages.state": "'deferred' with a row in mqlite_held_jobs: its task is paused",
     "mqlite_messages.properties": "with a payload_id: when a replayed message was published (ORIGINAL_TIME_SQL)",
     "mqlite_messages.body": "a tab, a carriage return and a tab mark a secret argument (mark_secret)",
-    "mqlite_queues.declarations": "JSON: what code has recently declared for this subscription (declaration_history.History)",
+    "mqlite_queues.declarations": "JSON: what code has recently declared for this subscription (declaring.history.History)",
     "mqlite_queues.max_delivery_count": "1,000,000: no limit, as in an app's queues (UNLIMITED_DELIVERIES)",
     "mqlite_finished.seq": "negative: a message of a topic's history (IS_IN_HISTORY)",
     "mqlite_finished.queue_id": "0: a canceled dependent (KEPT_DEPENDENT_QUEUE_ID); -1: a canceled child"

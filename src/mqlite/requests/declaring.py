@@ -1,38 +1,28 @@
-"""Stores what a program declares at its start in few commits."""
+"""Requests that store what a program's code declares, and compare it with the database."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Final
 
-from mqlite.errors import MqliteError
-from mqlite.requests.base import ForHint, Request, RequestGenerator
-from mqlite.requests.schedules import CreateSchedule
-from mqlite.requests.values import SetValue
+from mqlite.requests.base import Request
+from mqlite.types.declarations import DeclarationState, Declared
 
-R = TypeVar("R", bound=Request[Any])
-
-_MAX_PARTS: Final = 100
+MAX_DECLARATIONS: Final = 100
 
 
-class StoreDeclarations(Request[int]):
-    """Runs the requests in one transaction, the schedules first. It stops early if that takes long,
-    and returns how many it has run. If one of them fails, none takes effect."""
+class StoreDeclarations(Request[list[str]]):
+    """Applies declarations other than subscriptions, and returns warnings."""
 
-    schedules: list[CreateSchedule] = []
-    values: list[SetValue] = []
+    declarations: list[Declared] = []
 
 
-def store_together(requests: Sequence[R]) -> RequestGenerator[Sequence[R]]:
-    """Runs requests that are all `CreateSchedule` or all `SetValue`. Returns those that the caller
-    must still run individually, which also shows it their errors."""
-    # The broker may lack this request, or the key the permission `manage`.
-    with suppress(MqliteError):
-        while len(part := requests[:_MAX_PARTS]) > 1:
-            request = StoreDeclarations(
-                schedules=[each for each in part if isinstance(each, CreateSchedule)],
-                values=[each for each in part if isinstance(each, SetValue)],
-            )
-            requests = requests[(yield ForHint(request)) :]
-    return requests
+class StoreDeclarationsWithKey(StoreDeclarations, kw_only=True):
+    """A `StoreDeclarations` by a client without `manage`. Only the broker creates it."""
+
+    permissions: frozenset[str]
+
+
+class CompareDeclarations(Request[list[DeclarationState]]):
+    """Compares the declarations of these names with the database."""
+
+    names: list[str] = []

@@ -12,11 +12,10 @@ from typing import Final
 
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
-from mqlite.receiver.task_declarations import list_live_workers
-from mqlite.requests import queues, receiving
+from mqlite.requests import activity, queues, receiving
 from mqlite.requests.base import ForHint, RequestGenerator
 from mqlite.tasks.arguments import is_task_call
-from mqlite.types.activity import served_queues
+from mqlite.types.activity import WorkerInfo, served_queues
 
 _ADVICE: Final = "no running worker has that queue; is the task's module in App(include=[...])?"
 
@@ -51,3 +50,14 @@ def warn_of_unserved_new_queues(names: Collection[str]) -> RequestGenerator[None
             return
         for name in sorted(set(names) - served):
             log.warning("queue %r was created for a job, but %s", name, _ADVICE)
+
+
+def list_live_workers() -> RequestGenerator[list[WorkerInfo]]:
+    """Leaves out the killed workers of this machine, which are listed for another half minute."""
+    from mqlite.receiver.process_marks import has_process_ended
+
+    return [
+        each
+        for each in (yield ForHint(activity.list_workers()))
+        if not (each.process_mark and has_process_ended(each.pid, each.process_mark))
+    ]

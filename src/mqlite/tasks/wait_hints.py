@@ -11,11 +11,11 @@ from typing import Any, Final
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
-from mqlite.receiver.task_declarations import list_live_workers
 from mqlite.requests import activity, jobs
 from mqlite.requests.base import READ_CLOCK, ForHint, RequestGenerator
 from mqlite.requests.events import EventReader
 from mqlite.runtime.single_warnings import SingleWarnings
+from mqlite.tasks.unattended import list_live_workers
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
 from mqlite.types.activity import WorkerInfo, served_queues
 from mqlite.types.job_events import JobEvent

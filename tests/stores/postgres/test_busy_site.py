@@ -26,13 +26,11 @@ from mqlite.requests import (
     topics,
 )
 from mqlite.requests.declaring import StoreDeclarations
-from mqlite.requests.schedules import CreateSchedule
-from mqlite.requests.values import SetValue
 from mqlite.stores.postgres.locking import blockers
 from mqlite.stores.postgres.notifications import wakeups
 from mqlite.types.activity import AttemptReport, WorkerReport
+from mqlite.types.declarations import Declared
 from mqlite.types.job_events import NewEvent
-from mqlite.types.schedules import ScheduleConfig
 from mqlite.wire.contract import READ, RPCS
 from plans.calls import lease_of
 from support import postgres
@@ -135,8 +133,8 @@ def administer(mq):
     for action in mq.pause_schedule, mq.resume_schedule, mq.run_schedule, mq.delete_schedule:
         action("daily")
     mq.set_value("value", b"x")
-    yearly = CreateSchedule(queue="mail", schedule=ScheduleConfig(name="yearly", cron="0 0 1 1 *"))
-    mq.do(StoreDeclarations(schedules=[yearly], values=[SetValue(key="value", data=b"y")]))
+    yearly = {"schedule": {"queue": "mail", "config": {"name": "yearly", "cron": "0 0 1 1 *"}}}
+    mq.do(StoreDeclarations(declarations=[Declared("cron", "yearly", "mail", yearly)]))
     mq.delete_schedule("yearly")
     mq.broadcast("channel", 1)
     mq.append_item("list", b"x", id="1")

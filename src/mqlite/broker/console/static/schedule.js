@@ -1,6 +1,7 @@
 // The dialog for a schedule, which previews the next runs while the user types the cron expression.
 
 import { call, request } from "./api.js";
+import { declarationsOfSchedule, declaredNote } from "./declarations.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form, formError, debounced } from "./form.js";
@@ -14,7 +15,20 @@ const ZONES = Intl.supportedValuesOf("timeZone");
 
 /** Opens the dialog for a new schedule. `queue` optionally presets its target. */
 export const createSchedule = (queue) => edit("New schedule", { queue, cron: "0 * * * *", clock_change: "once", message: {} });
-export const editSchedule = (schedule) => edit(`Edit ${schedule.name}`, schedule);
+export const editSchedule = async (schedule) => edit(`Edit ${schedule.name}`, schedule, await declarationsOfSchedule(schedule));
+
+/** The settings that can differ from the code. */
+export const DECLARED_FIELDS = [
+  { name: "queue", label: "Sends to" },
+  { name: "cron", label: "Cron expression" },
+  { name: "timezone", label: "Time zone" },
+  { name: "misfire_policy", label: "Missed times", options: MISFIRES },
+  { name: "misfire_grace_ms", label: "Grace period", kind: "duration" },
+  { name: "overlap_policy", label: "If the previous run is unfinished", options: OVERLAPS },
+  { name: "clock_change", label: "When clocks change", options: [["once", "Run once"], ["literal", "Follow the clock"]] },
+  { name: "message", label: "Message", kind: "opaque" },
+  { name: "job", label: "Options of its job", kind: "opaque" },
+];
 
 /** Returns the current state of a listed schedule. Throws if it was deleted or renamed, because requests find a
  * schedule by its name, which may be another's by now. */
@@ -25,7 +39,7 @@ export async function currentSchedule({ id, name }) {
   return latest;
 }
 
-function edit(title, present) {
+function edit(title, present, declarations = []) {
   // `schedule` is the version that a save will replace, and `edited` has the user's changes at the last save.
   const known = { schedule: present, edited: {} };
   const trial = {};
@@ -54,7 +68,7 @@ function edit(title, present) {
     // After a conflict, the fields that the user has not edited take the other operator's values.
     const original = fieldsOf(present);
     const fields = fieldsOf(known.schedule).map((field, at) => (original[at]?.name in known.edited ? original[at] : field));
-    return form(part("form"), {
+    const editor = form(part("form"), {
       fields,
       async check(_, edited) {
         known.edited = edited;
@@ -75,6 +89,7 @@ function edit(title, present) {
       },
       cancel: () => close(),
     });
+    return [declaredNote(declarations, "this schedule"), editor];
   });
 }
 

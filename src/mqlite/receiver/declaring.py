@@ -1,0 +1,89 @@
+"""Stores what a program declares at its start; `engine/admin/declaring/` has the rule."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from mqlite.receiver.reports import log
+from mqlite.requests.base import ForHint, RequestGenerator
+from mqlite.requests.declaring import MAX_DECLARATIONS, StoreDeclarations
+from mqlite.requests.schedules import PageSchedules
+from mqlite.types.declarations import Declared
+from mqlite.types.schedules import Schedule
+
+_suspended = False
+
+
+def set_suspended(suspended: bool) -> None:
+    """While `suspended` is true, this process stores no declaration.
+
+    A child process that joins a running worker sets it during its start. That start is no rollback,
+    even if no worker of a newer release is live yet. The flag is global because merely importing the
+    application can call `prepare`.
+    """
+    global _suspended
+    _suspended = suspended
+
+
+def is_suspended() -> bool:
+    return _suspended
+
+
+class DeclarationReport(msgspec.Struct, frozen=True):
+    """What a worker's heartbeats say of its declarations, apart from its subscribers."""
+
+    digests: frozenset[str] = frozenset()
+    periodic_tasks: frozenset[str] = frozenset()
+    tasks_with_handlers: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, declarations: Sequence[Declared]) -> DeclarationReport:
+        tasks = [each for each in declarations if each.kind == "task"]
+        schedules = (each.values["schedule"] for each in tasks if "schedule" in each.values)
+        return cls(
+            frozenset(each.digest for each in declarations),
+            frozenset(each["config"]["name"] for each in schedules),
+            frozenset(each.name for each in tasks if "handler" in each.values),
+        )
+
+    def __or__(self, other: DeclarationReport) -> DeclarationReport:
+        pairs = zip(*map(msgspec.structs.astuple, (self, other)), strict=True)
+        return DeclarationReport(*(own | added for own, added in pairs))
+
+
+def store(declarations: Sequence[Declared]) -> RequestGenerator[None]:
+    warnings: list[str] = []
+    for start in range(0, 0 if _suspended else len(declarations), MAX_DECLARATIONS):
+        part = [*declarations[start : start + MAX_DECLARATIONS]]
+        warnings += yield ForHint(StoreDeclarations(declarations=part))
+    for warning in dict.fromkeys(warnings):
+        log.warning("%s", warning)
+
+
+def list_declared_schedules() -> RequestGenerator[list[Schedule]]:
+    """Returns the schedules that any code may have declared. It avoids reading those that were
+    created at run time, of which there may be one for each tenant."""
+    stored: list[Schedule] = []
+    queue = name = ""
+    while not _suspended and (
+        page := (
+            yield ForHint(PageSchedules(after_queue=queue, after_name=name, declared_only=True))
+        )
+    ):
+        stored += page
+        queue, name = page[-1].queue, page[-1].name
+    return stored
+
+
+def warn_of_abandoned(schedules: Iterable[Schedule], noun: str) -> None:
+    """Such a schedule stays, because another program or a newer release may declare it."""
+    for each in schedules:
+        log.warning(
+            "schedule %s of queue %s still runs, but this worker has no such %s; if it was removed,"
+            " delete the schedule (mqlite schedules delete)",
+            each.name,
+            each.queue,
+            noun,
+        )

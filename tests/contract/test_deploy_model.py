@@ -1,0 +1,230 @@
+"""Random deploys, restarts, kills, rollbacks and operators' changes, against a model of the one rule
+for declarations. Each kind of declaration is a table of settings in that model."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+from itertools import count
+
+import msgspec
+import pytest
+from pydantic import SecretStr
+
+import mqlite
+from mqlite.requests.activity import Heartbeat
+from mqlite.requests.base import run_requests
+from mqlite.requests.schedules import UpdateSchedule
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS, WorkerReport
+from mqlite.types.controls import FailureHandler, TaskFacts
+from mqlite.types.schedules import ScheduleConfig
+
+TIMES = [f"0 {hour} 1 1 *" for hour in range(4)]
+ZONES = ["UTC", "Asia/Tokyo"]
+CHOICES = {
+    "subscription": {"expr": [f"subject != '{n}'" for n in range(3)], "attempts": [3, 4]},
+    "queue": {"lease": [10_000, 20_000, 40_000]},
+    "task": {
+        "secret": ["a", "b"],
+        "handler": ["alert", "page"],
+        "queue": ["default", "batch"],
+        "cron": TIMES,
+        "timezone": ZONES,
+    },
+    "cron": {"cron": TIMES, "timezone": ZONES},
+}
+SCHEDULES = {"task": "nightly", "cron": "clean"}
+
+
+def start(mq, release):
+    """Starts a worker's programs, and returns what its heartbeats report."""
+    task, subscription = release["task"], release["subscription"]
+    app = mqlite.App(
+        mq, queues=["default", "batch"], lock_duration=release["queue"]["lease"] / 1000
+    )
+    for name in "alert", "page":
+        app.task(lambda job: None, name=name)
+
+    def nightly(a=None, b=None): ...
+
+    nightly.__annotations__ = {task["secret"]: SecretStr | None}
+    options = {name: task[name] for name in ("queue", "cron", "timezone")}
+    app.task(nightly, name="nightly", on_failure=task["handler"], **options)
+    app.subscriber(
+        "orders", "billing", expr=subscription["expr"], max_delivery_count=subscription["attempts"]
+    )(lambda message: None)
+    functions = mqlite.Workers()
+    functions.cron(name="clean", **release["cron"])(lambda: None)
+    tasks = app._build_workers()
+    for workers in tasks, functions:
+        run_requests(mq, workers.establish(mq))
+    digests = [*(tasks._report | functions._report).digests]
+    return {"declarations": tasks._declarations(), "declaration_digests": digests}
+
+
+def read(mq):
+    [subscription] = mq.list_subscriptions()
+    configs = {each.name: each.config for each in mq.list_queues()}
+    facts, handler = keys = TaskFacts.key_of("nightly"), FailureHandler.key_of("nightly")
+    values = {key: msgspec.json.decode(each.data) for key, each in mq.get_values(keys).items()}
+    stored = {
+        "subscription": {
+            "expr": subscription.expr,
+            "attempts": configs["billing"].max_delivery_count,
+        },
+        "queue": {"lease": configs["default"].lock_duration_ms},
+        "task": {
+            "secret": values[facts]["secret_parameters"][0],
+            "handler": values[handler]["job"]["message"]["subject"],
+        },
+        "cron": {},
+    }
+    for each in mq.list_schedules():
+        kind = "task" if each.name == "nightly" else "cron"
+        assert "cron" not in stored[kind], "a task has one schedule"
+        stored[kind] |= {"cron": each.cron, "timezone": each.timezone, "paused": each.paused}
+        stored[kind] |= {"queue": each.queue} if kind == "task" else {}
+    return stored
+
+
+@dataclass
+class Model:
+    kind: str
+    seen: list = field(default_factory=list)
+    waiting: list = field(default_factory=list)
+    applied: dict = field(default_factory=dict)
+    stored: dict = field(default_factory=dict)
+
+    def declare(self, values, live):
+        self.seen += [values] * (values not in self.seen)
+        is_earlier = self.applied in self.seen[self.seen.index(values) + 1 :]
+        if is_earlier and self.applied in live:
+            self.waiting.append(values)
+            return
+        if self.kind in SCHEDULES and "cron" not in self.stored:
+            self.stored = values | {"paused": False}
+        self.stored |= {key: new for key, new in values.items() if self.applied.get(key) != new}
+        if values != self.applied:
+            others = [each for each in [*self.waiting, self.applied] if each != values]
+            self.waiting, self.applied = others if is_earlier else [], values
+
+    def differs(self):
+        return any(self.stored.get(key, value) != value for key, value in self.applied.items())
+
+
+class Site:
+    def __init__(self, world, mq, seed):
+        self.world, self.mq, self.random, self.ids = world, mq, random.Random(seed), count()
+        self.models = {kind: Model(kind) for kind in CHOICES}
+        self.releases, self.running, self.listed = [], {}, {}
+
+    def declare(self, release, only_waiting=False):
+        for kind, model in self.models.items():
+            if not only_waiting or release[kind] in model.waiting:
+                model.declare(release[kind], [each[kind] for each in self.listed.values()])
+
+    def deploy(self):
+        latest = self.releases[-1] if self.releases else {}
+        release = {
+            kind: {
+                key: latest[kind][key]
+                if latest and self.random.random() < 0.6
+                else self.random.choice(values)
+                for key, values in settings.items()
+            }
+            for kind, settings in CHOICES.items()
+        }
+        self.releases.append(release)
+        self.start(release)
+
+    def start(self, release=None):
+        release = release or self.random.choice(self.releases[-3:])
+        self.running[f"worker-{next(self.ids)}"] = release, start(self.mq, release)
+        self.declare(release)
+
+    def heartbeat(self, id=None):
+        for each in [id] if id else self.pick():
+            release, report = self.running[each]
+            self.mq.do(Heartbeat(worker=WorkerReport(id=each, **report)))
+            self.listed[each] = release
+            self.declare(release, only_waiting=True)
+
+    def stop(self, id=None):
+        for each in [id] if id else self.pick():
+            self.mq.do(
+                Heartbeat(worker=WorkerReport(id=each, **self.running.pop(each)[1]), stopped=True)
+            )
+            self.listed.pop(each, None)
+
+    def kill(self):
+        for each in self.pick():
+            del self.running[each]
+
+    def miss_heartbeats(self):
+        self.world.later(WORKER_DEAD_AFTER_MS)
+        self.listed.clear()
+
+    def pick(self):
+        return self.random.sample([*self.running], min(len(self.running), 1))
+
+    def change_queue(self):
+        self.mq.subscribe("orders", "billing", expr="subject == 'operator'")
+        self.mq.update_queue("default", lock_duration="5m")
+        self.models["subscription"].stored["expr"] = "subject == 'operator'"
+        self.models["queue"].stored["lease"] = 300_000
+
+    def change_schedule(self):
+        kind, name = self.random.choice([*SCHEDULES.items()])
+        stored, action = self.models[kind].stored, self.random.random()
+        if "cron" not in stored:
+            return
+        if action < 0.5:
+            [old] = [each for each in self.mq.list_schedules() if each.name == name]
+            change = self.random.choice([{"cron": "0 9 1 1 *"}, {"timezone": "Europe/Berlin"}])
+            config = {key: getattr(old, key) for key in ScheduleConfig.__struct_fields__}
+            self.mq.do(UpdateSchedule(name=name, schedule=ScheduleConfig(**config | change)))
+            stored |= change
+        elif action < 0.8:
+            self.mq.pause_schedule(name)
+            stored["paused"] = True
+        else:
+            self.mq.delete_schedule(name)
+            for key in "cron", "timezone", "paused", "queue":
+                stored.pop(key, None)
+
+    def check(self):
+        assert read(self.mq) == {kind: model.stored for kind, model in self.models.items()}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
+def test_every_kind_follows_the_rule(world, seed):
+    if "async" in world.way:
+        pytest.skip("an app takes a sync handle")
+    site = Site(world, world.mq, seed)
+    site.deploy()
+    steps = [site.deploy, site.kill, site.miss_heartbeats, site.change_queue]
+    steps += [site.change_schedule, site.stop] * 2 + [site.start] * 3 + [site.heartbeat] * 7
+    for _ in range(120):
+        site.random.choice(steps)()
+        site.check()
+
+    # Whichever release stays, its declarations apply once the others have gone.
+    staying = site.random.choice(site.releases)
+    site.start(staying)
+    *others, last = site.running
+    for each in others:
+        site.stop(each)
+    site.miss_heartbeats()
+    site.heartbeat(last)
+    site.check()
+    assert {kind: model.applied for kind, model in site.models.items()} == staying
+    warnings = world.mq.status().warnings
+    subjects = (
+        "subscription 'billing'",
+        "queue 'default'",
+        "task 'nightly'",
+        "cron function 'clean'",
+    )
+    for subject, model in zip(subjects, site.models.values(), strict=True):
+        assert any(f"{subject} differs" in each for each in warnings) == model.differs(), warnings

@@ -1,0 +1,217 @@
+"""What the model of deploys leaves out: renames, removals, access keys and programs that share names."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import mqlite
+from mqlite.requests.activity import Heartbeat
+from mqlite.requests.base import run_requests
+from mqlite.requests.declaring import StoreDeclarations
+from mqlite.types.activity import WorkerReport
+from mqlite.types.declarations import Declared
+
+TWO, THREE, FOUR = (f"0 {hour} 1 1 *" for hour in (2, 3, 4))
+
+
+@pytest.fixture
+def mq(world):
+    if "async" in world.way:
+        pytest.skip("an app takes a sync handle")
+    return world.mq
+
+
+def build(mq, lock_duration=None, **options):
+    app = mqlite.App(mq, lock_duration=lock_duration)
+    app.task(lambda job: None, name="alert", queue=options.get("queue", "default"))
+    app.task(lambda: None, **{"name": "nightly"} | options)
+    return app
+
+
+def start(mq, id, *, beats=True, **options):
+    """Starts a worker, and returns the function that sends its heartbeats."""
+    workers = build(mq, **options)._build_workers()
+    run_requests(mq, workers.establish(mq))
+    report = WorkerReport(
+        id=id,
+        declaration_digests=[*workers._report.digests],
+        periodic_tasks=[*workers._report.periodic_tasks],
+    )
+
+    def beat(stopped=False):
+        mq.do(Heartbeat(worker=report, stopped=stopped))
+
+    if beats:
+        beat()
+    return beat
+
+
+def schedules(mq):
+    return [(each.name, each.cron, each.paused) for each in mq.list_schedules()]
+
+
+def move_to(mq, name, cron):
+    mq.update_schedule(name, cron=cron, job=mqlite.job("default", b"{}", subject=name))
+
+
+def differences(mq):
+    return [each for each in mq.status().warnings if "differs from" in each]
+
+
+def test_a_rename_and_its_rollback_keep_one_schedule_with_its_operators_changes(mq):
+    old = start(mq, "old", cron=TWO)
+    move_to(mq, "nightly", FOUR)
+    mq.pause_schedule("nightly")
+    new = start(mq, "new", name="daily", aliases="nightly", cron=TWO)
+    old(stopped=True)
+    old = start(mq, "restarted", cron=TWO)
+    assert schedules(mq) == [("daily", FOUR, True)]
+    new(stopped=True)
+    old()
+    assert schedules(mq) == [("nightly", FOUR, True)]
+    start(mq, "again", name="daily", aliases="nightly", cron=TWO)
+    assert schedules(mq) == [("daily", FOUR, True)]
+
+
+def test_a_first_heartbeat_restores_a_rename(mq):
+    build(mq, cron=TWO).prepare()
+    new = start(mq, "new", name="daily", aliases="nightly", cron=THREE, beats=False)
+    start(mq, "old", cron=TWO)
+    new()
+    assert schedules(mq) == [("daily", THREE, False)]
+
+
+def test_a_release_that_still_has_an_alias_does_not_undo_a_later_one(mq):
+    build(mq, cron=TWO).prepare()
+    build(mq, name="daily", aliases="nightly", cron=THREE).prepare()
+    start(mq, "newest", name="daily", cron=FOUR)
+    build(mq, name="daily", aliases="nightly", cron=THREE).prepare()
+    assert schedules(mq) == [("daily", FOUR, False)]
+    build(mq, cron=TWO).prepare()
+    assert ("daily", FOUR, False) in schedules(mq)
+
+
+def test_an_old_restart_does_not_restore_what_a_deploy_has_removed(mq):
+    old = start(mq, "old", cron=TWO, on_failure="alert")
+    new = start(mq, "new")
+    assert schedules(mq) == [("nightly", TWO, False)]
+    old(stopped=True)
+    new()
+    start(mq, "restarted", cron=TWO, on_failure="alert")
+    assert schedules(mq) == []
+    [line] = differences(mq)
+    assert "'restarted': on_failure (stored None, declared 'alert'), cron (stored None" in line
+
+
+def test_other_programs_with_the_same_names_change_nothing(mq):
+    start(mq, "worker", cron=TWO, lock_duration="2m")(stopped=True)
+    for _ in range(3):
+        build(mq, queue="theirs").prepare()
+        worker = start(mq, f"worker {_}", cron=TWO, lock_duration="2m")
+        build(mq).prepare()  # A program that only enqueues the task.
+        worker(stopped=True)
+        assert schedules(mq) == [("nightly", TWO, False)]
+    assert mq.list_queues()[0].config.lock_duration_ms == 120_000
+
+
+def test_a_lease_that_is_no_longer_declared_stays(mq):
+    build(mq, lock_duration="2m").prepare()
+    mq.update_queue("default", lock_duration="5m")
+    [line] = differences(mq)
+    assert "lock_duration_ms (stored 300000, declared 120000)" in line
+    build(mq).prepare()
+    assert (mq.list_queues()[0].config.lock_duration_ms, differences(mq)) == (300_000, [])
+
+
+def test_status_names_a_deleted_schedule_only_while_its_worker_lives(mq):
+    beat = start(mq, "worker", cron=TWO)
+    mq.update_schedule("nightly", cron=TWO, body="an operator's secret")
+    [line] = differences(mq)
+    assert ("message" in line, "secret" in line) == (True, False)
+    mq.delete_schedule("nightly")
+    assert f"cron (stored None, declared {TWO!r})" in differences(mq)[0]
+    beat(stopped=True)
+    assert differences(mq) == []
+
+
+def test_declarations_are_deleted_with_their_queue(world, mq):
+    build(mq, cron=TWO, lock_duration="2m").prepare()
+    mq.delete_queue("default")
+    assert world.rows("SELECT name FROM mqlite_declarations") == []
+
+
+def test_concurrent_first_starts_agree(world, mq):
+    apps = [build(mq, cron=TWO, on_failure="alert") for _ in range(4)]
+    with ThreadPoolExecutor(4) as pool:
+        [*pool.map(mqlite.App.prepare, apps)]
+    assert (schedules(mq), mq.list_schedules()[0].version) == ([("nightly", TWO, False)], 1)
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        Declared("queue", "default", "default", {"colour": 1}),
+        Declared("queue", "default", "default", {"lock_duration_ms": "long"}),
+        Declared("task", "nightly", "default", {"schedule": 1}),
+        Declared("task", "", "default"),
+        Declared("subscription", "billing", "orders", {"expr": ""}),
+    ],
+)
+def test_an_invalid_declaration_is_refused(mq, declared):
+    with pytest.raises(mqlite.InvalidArgument):
+        mq.do(StoreDeclarations(declarations=[declared]))
+    assert differences(mq) == []
+
+
+@pytest.fixture
+def connect(mq):
+    handles = []
+
+    def connect(*permissions):
+        key = mq.create_key(mqlite.generate_key_id(), name="w", permissions=permissions)
+        handles.append(mqlite.connect(mq.base_url, token=key.token))
+        return handles[-1]
+
+    yield connect
+    for each in handles:
+        each.close()
+
+
+@pytest.mark.parametrize("way", ["http"])
+def test_a_key_without_manage_changes_only_what_an_administrator_has_prepared(mq, connect, caplog):
+    weak, old, new = connect("send", "listen"), {"cron": TWO}, {"cron": THREE, "lock_duration": 60}
+    for release in old, new:
+        build(mq, **release).prepare()
+    start(weak, "old", **old)(stopped=True)
+    assert schedules(mq) == [("nightly", THREE, False)]
+    assert "may not manage schedules" in caplog.text
+
+    new_worker = start(weak, "new", **new)
+    build(mq, **old).prepare()
+    old_worker = start(weak, "rollback", **old)
+    assert schedules(mq) == [("nightly", THREE, False)]
+    new_worker(stopped=True)
+    old_worker()
+    assert schedules(mq) == [("nightly", TWO, False)]
+
+    start(weak, "unprepared", cron=FOUR, lock_duration=120)
+    assert mq.list_queues()[0].config.lock_duration_ms == 60_000
+    build(mq, cron=FOUR, lock_duration=120).prepare()
+    assert schedules(mq) == [("nightly", FOUR, False)]
+    assert mq.list_queues()[0].config.lock_duration_ms == 120_000
+
+
+@pytest.mark.parametrize("way", ["http"])
+@pytest.mark.parametrize("permission", ["send", "listen"])
+def test_a_key_that_may_not_store_a_handler_starts_once_it_is_stored(
+    mq, connect, caplog, permission
+):
+    app = build(connect(permission), cron=TWO, on_failure="alert", lock_duration=60)
+    with pytest.raises(mqlite.PermissionDenied, match="on_failure of task nightly"):
+        app.prepare()
+    build(mq, cron=TWO, on_failure="alert", lock_duration=60).prepare()
+    caplog.clear()
+    app.prepare()
+    assert "may not" not in caplog.text
