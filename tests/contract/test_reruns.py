@@ -139,16 +139,16 @@ def test_a_paused_task_holds_the_new_job(mq):
     assert one(mq, "q").job_id == new.id
 
 
-def test_a_group_is_kept_only_with_the_message(mq):
+def test_without_kept_arguments_a_group_is_kept_only_with_the_message(mq):
     mq.create_queue("fifo", ordering_mode="group_fifo")
-    mq.enqueue("fifo", id="old", group_id="g")
+    mq.enqueue("fifo", id="old", group_id="g", keep_arguments=False)
     finish(mq, "failed", "fifo")
     new = mq.rerun_job("old")
     message = one(mq, "fifo")
     assert message.group_id == "g"
     message.complete()
     with pytest.raises(mqlite.GroupRequired, match="no longer has"):
-        mq.rerun_job(new)
+        mq.rerun_job(new, kwargs={"event": 1})
 
 
 @pytest.mark.parametrize(("ending", "retain"), [("failed", 0), ("completed", "1h")])
