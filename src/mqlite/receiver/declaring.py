@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
+from mqlite.errors import PermissionDenied
 from mqlite.receiver.reports import log
 from mqlite.requests.base import ForHint, RequestGenerator
 from mqlite.requests.declaring import MAX_DECLARATIONS, StoreDeclarations
@@ -62,28 +65,18 @@ def store(declarations: Sequence[Declared]) -> RequestGenerator[None]:
         log.warning("%s", warning)
 
 
-def list_declared_schedules() -> RequestGenerator[list[Schedule]]:
-    """Returns the schedules that any code may have declared. It avoids reading those that were
-    created at run time, of which there may be one for each tenant."""
-    stored: list[Schedule] = []
-    queue = name = ""
-    while not _suspended and (
-        page := (
-            yield ForHint(PageSchedules(after_queue=queue, after_name=name, declared_only=True))
-        )
-    ):
-        stored += page
-        queue, name = page[-1].queue, page[-1].name
-    return stored
-
-
-def warn_of_abandoned(schedules: Iterable[Schedule], noun: str) -> None:
+def warn_of_abandoned(
+    is_abandoned: Callable[[Schedule], bool], noun: str
+) -> RequestGenerator[None]:
     """Such a schedule stays, because another program or a newer release may declare it."""
-    for each in schedules:
-        log.warning(
-            "schedule %s of queue %s still runs, but this worker has no such %s; if it was removed,"
-            " delete the schedule (mqlite schedules delete)",
-            each.name,
-            each.queue,
-            noun,
-        )
+    request = PageSchedules(declared_only=True)  # There may be a run-time schedule for each tenant.
+    with suppress(PermissionDenied):
+        while not _suspended and (page := (yield ForHint(request))):
+            request = replace(request, after_queue=page[-1].queue, after_name=page[-1].name)
+            for each in filter(is_abandoned, page):
+                log.warning(
+                    f"schedule %s of queue %s still runs, but this worker has no such {noun}; if it was"
+                    " removed, delete the schedule (mqlite schedules delete)",
+                    each.name,
+                    each.queue,
+                )

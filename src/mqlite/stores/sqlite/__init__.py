@@ -17,9 +17,8 @@
   channels are hashed into *buckets*, and each process has one flag for each bucket.
 - The catalog version is a random value.
 
-An event loop never waits for the disk or a lock. It runs a brief operation itself only if that
-cannot block: its commit needs no flush, and is not the first after a checkpoint. Other operations go
-to the writer thread, and after several slow operations all of them do for a while.
+An event loop never waits for the disk or a lock. It runs only small reads itself, and leaves every
+write to the writer thread.
 """
 
 from mqlite.runtime.sqlite_support import require_sqlite3
