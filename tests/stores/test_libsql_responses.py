@@ -118,6 +118,12 @@ def test_a_damaged_claim_is_repeated(server, mq, damage: str, attempt_id: str):
     assert (message.seq_number, message.text, message.delivery_count) == (seq, "order", 1)
 
 
+def test_the_applications_query_needs_its_columns(server, mq):
+    replace_response(server, "SELECT 7", lambda whole: http(200, body_of(whole, without("cols"))))
+    with pytest.raises(mqlite.Unavailable, match="columns"), mq.transaction() as tx:
+        tx.execute("SELECT 7")
+
+
 ECHO = f"cannot route 'Bearer {TOKEN}'"
 
 
