@@ -100,6 +100,10 @@ def on_postgres():
             # Before a table's first VACUUM, an index alone cannot count its rows.
             command = "ANALYZE" if site is sites.backlog else "VACUUM ANALYZE"
             sites.build(site, mq, clock, lambda: admin.execute(command))
+            if site is sites.jobs:
+                # Each of its full pages has room for just one more small row. So every message of a
+                # story would get a page of its own, and cost a block when it is dead.
+                admin.execute("ALTER TABLE mqlite_messages SET (fillfactor = 60)")
             for setting, value in meters.EXPLAIN_EVERYTHING.items():
                 admin.execute(f"ALTER DATABASE {name} SET {setting} = '{value}'")
         with (
