@@ -94,10 +94,13 @@ def test_a_plain_message_that_skips_a_limit_gets_one_warning(app, caplog):
     assert caplog.text.count("runs without its limit") == 1
 
 
-def test_a_start_restores_a_periodic_schedule_that_was_overwritten(app):
+def test_a_start_restores_an_overwritten_schedule_once_it_is_deleted(app):
     app.task(name="cleanup", cron="@daily")(lambda: None)
     app.prepare()
     app.mq.update_schedule("cleanup", cron="@hourly", body="plain")
+    app.prepare()
+    assert app.mq.list_schedules()[0].cron == "@hourly"
+    app.mq.delete_schedule("cleanup")
     app.prepare()
     [schedule] = app.mq.list_schedules()
     assert (schedule.cron, schedule.message.subject) == ("@daily", "cleanup")
