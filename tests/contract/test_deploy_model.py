@@ -74,7 +74,7 @@ def read(mq):
         },
         "queue": {"lease": configs["default"].lock_duration_ms},
         "task": {
-            "secret": values[facts]["secret_parameters"][0],
+            "secret": {*values[facts]["secret_parameters"]},
             "handler": values[handler]["job"]["message"]["subject"],
         },
         "cron": {},
@@ -101,15 +101,21 @@ class Model:
         if is_earlier and self.applied in live:
             self.waiting.append(values)
             return
+        secrets = (
+            self.stored.get("secret", set()) if is_earlier or values == self.applied else set()
+        )
         if self.kind in SCHEDULES and "cron" not in self.stored:
             self.stored = values | {"paused": False}
         self.stored |= {key: new for key, new in values.items() if self.applied.get(key) != new}
+        if "secret" in values:
+            self.stored["secret"] = secrets | {values["secret"]}
         if values != self.applied:
             others = [each for each in [*self.waiting, self.applied] if each != values]
             self.waiting, self.applied = others if is_earlier else [], values
 
     def differs(self):
-        return any(self.stored.get(key, value) != value for key, value in self.applied.items())
+        settings = {key: value for key, value in self.applied.items() if key != "secret"}
+        return any(self.stored.get(key, value) != value for key, value in settings.items())
 
 
 class Site:

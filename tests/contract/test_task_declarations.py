@@ -71,6 +71,7 @@ def test_a_rename_and_its_rollback_keep_one_schedule_with_its_operators_changes(
     new(stopped=True)
     old()
     assert schedules(mq) == [("nightly", FOUR, True)]
+    assert [each.split(" differs")[0] for each in differences(mq)] == ["task 'nightly'"]
     start(mq, "again", name="daily", aliases="nightly", cron=TWO)
     assert schedules(mq) == [("daily", FOUR, True)]
 
@@ -91,6 +92,42 @@ def test_a_release_that_still_has_an_alias_does_not_undo_a_later_one(mq):
     assert schedules(mq) == [("daily", FOUR, False)]
     build(mq, cron=TWO).prepare()
     assert ("daily", FOUR, False) in schedules(mq)
+
+
+def prepare(mq, **tasks):
+    app = mqlite.App(mq)
+    for name, options in tasks.items():
+        app.task(lambda: None, name=name, **options)
+    app.prepare()
+
+
+@pytest.mark.parametrize("cron", [TWO, FOUR])
+def test_a_former_alias_that_is_a_task_again_leaves_the_renamed_task_alone(mq, cron):
+    prepare(mq, report={"cron": TWO})
+    prepare(mq, daily={"cron": THREE, "aliases": "report"})
+    prepare(mq, daily={"cron": THREE}, report={"cron": cron})
+    assert schedules(mq) == [("daily", THREE, False), ("report", cron, False)]
+
+
+def test_the_rollback_of_a_merge_restores_each_schedule(mq):
+    separate = {"a": {"cron": TWO}, "b": {"cron": THREE}}
+    prepare(mq, **separate)
+    prepare(mq, c={"cron": FOUR, "aliases": ["a", "b"]})
+    assert schedules(mq) == [("c", FOUR, False)]
+    prepare(mq, **separate)
+    assert schedules(mq) == [("a", TWO, False), ("b", THREE, False)]
+
+
+def test_a_pause_survives_a_rollback_that_lacks_the_schedule_but_not_its_removal(mq):
+    for options in {}, {"cron": TWO}:
+        prepare(mq, report=options)
+    mq.pause_schedule("report")
+    for options in {}, {}, {"cron": TWO}:
+        prepare(mq, report=options)
+    assert schedules(mq) == [("report", TWO, True)]
+    for options in {"aliases": "other"}, {"cron": THREE}:
+        prepare(mq, report=options)
+    assert schedules(mq) == [("report", THREE, False)]
 
 
 def test_an_old_restart_does_not_restore_what_a_deploy_has_removed(mq):

@@ -58,9 +58,10 @@ class DeclarationReport(msgspec.Struct, frozen=True):
 
 def store(declarations: Sequence[Declared]) -> RequestGenerator[None]:
     warnings: list[str] = []
+    periodic = [*DeclarationReport.of(declarations).periodic_tasks]
     for start in range(0, 0 if _suspended else len(declarations), MAX_DECLARATIONS):
         part = [*declarations[start : start + MAX_DECLARATIONS]]
-        warnings += yield ForHint(StoreDeclarations(declarations=part))
+        warnings += yield ForHint(StoreDeclarations(declarations=part, periodic_tasks=periodic))
     for warning in dict.fromkeys(warnings):
         log.warning("%s", warning)
 
@@ -75,8 +76,8 @@ def warn_of_abandoned(
             request = replace(request, after_queue=page[-1].queue, after_name=page[-1].name)
             for each in filter(is_abandoned, page):
                 log.warning(
-                    f"schedule %s of queue %s still runs, but this worker has no such {noun}; if it was"
-                    " removed, delete the schedule (mqlite schedules delete)",
+                    f"schedule %s of queue %s still runs, but this worker has no such {noun}; if no"
+                    " running release has it, delete the schedule (mqlite schedules delete)",
                     each.name,
                     each.queue,
                 )

@@ -14,12 +14,13 @@ class StoreDeclarations(Request[list[str]]):
     """Applies declarations other than subscriptions, and returns warnings."""
 
     declarations: list[Declared] = []
+    periodic_tasks: list[str] = []
 
 
 class StoreDeclarationsWithKey(StoreDeclarations, kw_only=True):
     """A `StoreDeclarations` by a client without `manage`. Only the broker creates it."""
 
-    permissions: frozenset[str]
+    denied: frozenset[str]
 
 
 class CompareDeclarations(Request[list[DeclarationState]]):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -11,6 +11,7 @@ from mqlite.types.schedules import ScheduleConfig
 
 DeclarationKind = Literal["subscription", "queue", "task", "cron"]
 Values = dict[str, Any]
+PERMISSIONS: Final = frozenset(("send", "listen", "manage"))
 
 
 class Declared(msgspec.Struct, omit_defaults=True):

@@ -17,4 +17,4 @@ from typing import TYPE_CHECKING
 from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
-    __getattr__ = defer_submodules(__name__, "applying", "queue_kinds")
+    __getattr__ = defer_submodules(__name__, "applying", "kind", "queue_kinds")
