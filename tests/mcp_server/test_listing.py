@@ -81,6 +81,7 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
             "job",
             "workflow",
             "jobs_only",
+            *("since_ms", "since_ago_ms", "until_ms", "until_ago_ms"),
             "dry_run",
             "restore",
             "cursor",
