@@ -163,4 +163,10 @@ def result(answer: CallToolResult) -> Result:
 
 def accepting(method: str, body: dict[str, Any]) -> Answer:
     """A broker without queues that is content with everything."""
+    if method in ("Send", "Schedule"):
+        return 200, {"seq_numbers": [1] * len(body["messages"])}
+    if method == "Enqueue":
+        return 200, {"jobs": [{"id": "j", "queue": "q", "seq_number": 1, "state": "queued"}]}
+    if method in ("Complete", "Abandon", "Reject", "Defer", "Renew"):
+        return 200, {"ok": True}
     return 200, {"queues": []} if method == "ListQueues" else {}

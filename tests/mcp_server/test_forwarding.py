@@ -371,3 +371,21 @@ def test_under_the_prefix_of_another_application() -> None:
     with stubs.serving(lambda *_: (200, {})) as stub:
         Agent(stub.url + "/queues/").ok("stats", queue="q")
         assert stub.last.path == "/queues/mqlite.v1.QueueService/Stats"
+
+
+@pytest.mark.parametrize("page", [{}, {"ok": False}, {"messages": ["log in"]}, {"seq_numbers": []}])
+def test_a_send_needs_its_sequence_number(page: dict[str, Any]) -> None:
+    with stubs.serving(
+        lambda method, _: (200, {"queues": []} if "List" in method else page)
+    ) as stub:
+        agent = Agent(stub.url)
+        assert agent.call("send", queue="q", body="x").code == "internal"
+        agent.ok("list_queues")
+        assert agent.call("send", queue="q", body="x").code == "outcome_unknown"
+
+
+@pytest.mark.parametrize("tool", ["complete", "pause_queue"])
+def test_a_gateways_refusal_is_no_success(tool: str) -> None:
+    with stubs.serving(lambda *_: (200, {"success": False})) as stub:
+        arguments = LEASE if tool == "complete" else {"name": "q"}
+        assert Agent(stub.url).call(tool, **arguments).code == "internal"

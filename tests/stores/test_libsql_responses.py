@@ -97,6 +97,16 @@ def test_only_a_refusal_proves_that_nothing_ran(server, mq, response: bytes):
     assert mq.stats("q").total == 1
 
 
+def test_a_send_without_its_returned_row_has_an_unknown_outcome(server, mq):
+    def without_rows(each: Json) -> Json:
+        return each | {"rows": []} if "rows" in each else each
+
+    replace_response(server, "COMMIT", lambda whole: http(200, body_of(whole, without_rows)))
+    with pytest.raises(mqlite.OutcomeUnknown):
+        mq.send("q", "once")
+    assert mq.stats("q").total == 1
+
+
 def without(field: str) -> Callable[[Json], Json]:
     return lambda each: {name: value for name, value in each.items() if name != field}
 

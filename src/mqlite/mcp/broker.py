@@ -4,7 +4,7 @@ to text for the agent."""
 from __future__ import annotations
 
 import re
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -14,6 +14,7 @@ import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
 from mqlite.client import older_brokers
+from mqlite.client.call import ClientCall
 from mqlite.client.error_responses import (
     DECODE_ERRORS,
     decode_error_body,
@@ -24,10 +25,14 @@ from mqlite.client.error_responses import (
 from mqlite.client.retries import Attempt
 from mqlite.client.sync_pool import BrokerConnectionPool
 from mqlite.client.target import ClientConfig
-from mqlite.errors import InvalidArgument, PermissionDenied, Unsupported
+from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied, Unsupported
+from mqlite.requests.jobs import Enqueue
+from mqlite.requests.publishing import Publish
+from mqlite.requests.sending import ScheduleMessage, Send
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety, Rpc
+from mqlite.wire.lease_deadlines import ResponseTiming
 from mqlite.wire.responses import Claimed, ClaimedDeferred, DamagedResult, check_sequence_numbers
 
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
@@ -87,7 +92,7 @@ class BrokerClient:
         policy = self.target.proxy_policy
         if isinstance(outcome, Response) and 200 <= outcome.status < 300:
             try:
-                text = _result_text(outcome.body, rpc)
+                text = _result_text(outcome.body, rpc, request)
             except (DamagedResult, *DECODE_ERRORS):
                 if not policy.has_reached_broker:
                     raise _not_a_broker_error(outcome) from None
@@ -127,7 +132,7 @@ class _ReceivedBatch(msgspec.Struct):
     messages: list[_ReceivedMessage] | None = None
 
 
-def _result_text(body: bytes, rpc: Rpc) -> str:
+def _result_text(body: bytes, rpc: Rpc, request: dict[str, Any]) -> str:
     """Returns the body of a successful response. Raises DamagedResult or one of `DECODE_ERRORS` if
     it is no broker's result, such as a proxy's page."""
     if is_foreign_result(body, rpc.response_type):
@@ -135,6 +140,11 @@ def _result_text(body: bytes, rpc: Rpc) -> str:
     if rpc.response_type in (Claimed, ClaimedDeferred):
         messages = msgspec.json.decode(body, type=_ReceivedBatch).messages or []
         check_sequence_numbers([each.seq_number for each in messages])
+    elif issubclass(rpc.request_type, Send | ScheduleMessage | Publish | Enqueue) or rpc.settles:
+        # An agent takes any result of these as proof, so they get the library's checks.
+        call = ClientCall(msgspec.convert(request, rpc.request_type))
+        with suppress(MqliteError):  # The text reports a lost lease or a refused message itself.
+            call.decode_result(body, ResponseTiming(0, ""))
     return body.decode()
 
 

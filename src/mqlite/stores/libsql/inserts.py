@@ -12,6 +12,7 @@ import msgspec
 from mqlite.engine.sizes import utf8_length
 from mqlite.engine.steps import Insert, key_column
 from mqlite.errors import MessageTooLarge
+from mqlite.stores.libsql.failures import ResponseLost
 from mqlite.stores.libsql.hrana import Query
 from mqlite.stores.libsql.hrana_json import QueryResult
 
@@ -54,10 +55,13 @@ def insert_queries(step: Insert) -> list[Query]:
     ]
 
 
-def inserted_keys(results: Sequence[QueryResult]) -> list[int]:
+def inserted_keys(step: Insert, results: Sequence[QueryResult]) -> list[int]:
     """Returns the primary keys of the inserted rows, in the order of insertion. RETURNING may list
     the keys in any order. The server assigns them in ascending order, so they only need sorting."""
-    return sorted(key for result in results for (key,) in result.rows())
+    keys = sorted(key for result in results for (key,) in result.rows())
+    if len(keys) != len(step.rows):
+        raise ResponseLost("invalid libSQL response: it lacks the inserted rows")
+    return keys
 
 
 @cache
