@@ -384,8 +384,7 @@ def test_a_send_needs_its_sequence_number(page: dict[str, Any]) -> None:
         assert agent.call("send", queue="q", body="x").code == "outcome_unknown"
 
 
-@pytest.mark.parametrize("tool", ["complete", "pause_queue"])
+@pytest.mark.parametrize("tool", ["complete", "drain_worker"])
 def test_a_gateways_refusal_is_no_success(tool: str) -> None:
     with stubs.serving(lambda *_: (200, {"success": False})) as stub:
-        arguments = LEASE if tool == "complete" else {"name": "q"}
-        assert Agent(stub.url).call(tool, **arguments).code == "internal"
+        assert Agent(stub.url).call(tool, **EXAMPLES[tool]).code == "internal"
