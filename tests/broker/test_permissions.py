@@ -66,7 +66,6 @@ NEEDED: Final = {
         "AppendItem",
         "ListItems",
         "ReadEvents",
-        "StoreDeclarations",
     ),
 }
 
@@ -80,6 +79,8 @@ def needed(path: str) -> str:
         return "listen or observe"
     if method in ("Subscribe", "TestFilter"):
         return "listen"
+    if method == "StoreDeclarations":
+        return "send or listen"
     if service in ("AdminService", "AuthService"):
         return "manage"
     assert service == "QueueService"

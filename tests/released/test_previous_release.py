@@ -215,7 +215,7 @@ def test_a_process_of_0_11_that_still_runs_fails_and_changes_nothing(url, start,
 
 
 def test_a_process_of_0_12_that_still_runs_damages_nothing(url, start):
-    """Migration 39 only adds columns, so each of that process's calls fails or is still right."""
+    """After migration 39, each of that process's calls fails or is still right."""
     old = start("0.12.0", "-c", STILL_RUNNING, url, **PIPES)
     assert old.stdout.readline() == "ready\n"
     if "://" not in url:
@@ -232,10 +232,11 @@ def test_a_process_of_0_12_that_still_runs_damages_nothing(url, start):
         assert mq.examine() == []
         assert mq.list_subscriptions() == subscriptions
         assert mq.stats("tail").total == ("publish" in succeeded)
-        clock.advance(3_600_000)
+        clock.advance(2 * 3_600_000)  # That process's last lease began after this clock's start.
         mq.maintain()
         assert [each.name for each in mq.list_subscriptions()] == ["audit"]
-        left = mq.stats("q").total
+        left = mq.stats("q").total - mq.stats("q").dead_lettered
+        assert mq.stats("q").dead_lettered == ("reject" in succeeded and "purge" not in succeeded)
         while received := mq.receive("q", max_messages=100):
             left -= sum(each.ok for each in mq.complete_batch("q", received))
         assert (left, mq.examine()) == (0, [])

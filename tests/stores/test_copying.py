@@ -24,6 +24,7 @@ from mqlite.engine import migrations
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.bulk import BulkStep, CallingDelivery
+from mqlite.requests.declaring import StoreDeclarations
 from mqlite.requests.receiving import Receive
 from mqlite.requests.topics import DeclareSubscription
 from mqlite.stores import factory
@@ -32,6 +33,7 @@ from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.types.activity import TaskSample, WorkerReport
+from mqlite.types.declarations import Declared
 from support import postgres
 from support.forking import forks
 
@@ -72,6 +74,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.set_value("key", b"\x00value", ttl="1d")
         mq.append_item("list", "item")
         mq.create_queue("jobs")
+        mq.do(StoreDeclarations(declarations=[Declared("task", "é", "jobs")]))
         limit = mqlite.limit("key", concurrency=1, rate=5)
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("jobs", limit=limit) for _ in range(3))))
         emit(mq, first := mq.receive("jobs")[0], "é", ids=["é"], steps=["é"])

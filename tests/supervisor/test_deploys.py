@@ -1,4 +1,4 @@
-"""Schedules follow the worker that started last, whatever children others replace."""
+"""Schedules follow the newest release that runs, whatever children others replace."""
 
 import os
 import shutil
@@ -44,7 +44,7 @@ def test_an_old_worker_leaves_new_schedules_alone_and_a_rollback_restores_its_ow
 ):
     def start(release):
         site.environment["RELEASE"] = release
-        site.start(app="shop:app")
+        return site.start(app="shop:app")
 
     def schedules():
         return {each.name: each.cron for each in site.mq.list_schedules()}
@@ -52,14 +52,16 @@ def test_an_old_worker_leaves_new_schedules_alone_and_a_rollback_restores_its_ow
     (site.folder / "shop.py").write_text(source)
     start("old")
     eventually(site.mq.list_workers)
-    start("new")
-    site.until("start", "new")
+    new = start("new")
+    eventually(lambda: len(site.mq.list_workers()) == 2)
     os.kill(site.until("start", "old"), signal.SIGKILL)
     site.until("start", "old", 2)
     assert schedules() == {"changed": "0 0 2 1 *", **added}
     start("old")
     site.until("start", "old", 3)
-    assert schedules() == {"changed": "0 0 1 1 *", **added}  # The new worker still runs.
+    assert schedules() == {"changed": "0 0 2 1 *", **added}  # The new worker still runs.
+    new.terminate()
+    eventually(lambda: schedules() == {"changed": "0 0 1 1 *"})
 
 
 def write_release(folder, name):

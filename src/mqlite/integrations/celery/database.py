@@ -16,7 +16,6 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 
 import mqlite
-from mqlite.embedded.handles import LosableHandle
 from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import django_site
@@ -99,6 +98,9 @@ class SharedDatabase:
         """Returns the handle. With `may_be_lost`, its writes to a file do not wait for the drive."""
         mq = self.mq
         if may_be_lost and self.address.kind == "sqlite" and isinstance(mq, mqlite.Embedded):
+            # A Celery app with another broker must not load the engine.
+            from mqlite.embedded.handles import LosableHandle
+
             return LosableHandle(mq.opened)
         return mq
 
