@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import pickle
 import threading
@@ -14,7 +15,7 @@ import pytest
 import mqlite
 from contract.ways import Blocking, World
 from mqlite import InvalidArgument, NotFound, Workers
-from mqlite.testing import work
+from mqlite.testing import drain, open_memory, work
 from support.patience import PATIENCE_S, eventually, start
 
 
@@ -250,14 +251,42 @@ def test_an_async_on_error_callback_is_refused() -> None:
         Workers().worker("q", on_error=on_error)
 
 
-def test_a_forgotten_type_is_logged_where_it_is_declared(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("annotation", [Fraction, dict, str, dict[str, int] | None, list[dict]])
+@pytest.mark.parametrize("options", [{}, {"batch": 10}])
+def test_a_forgotten_type_is_refused_where_it_is_declared(annotation, options) -> None:
+    def divide(fraction): ...
+
+    divide.__annotations__["fraction"] = annotation
+    with pytest.raises(InvalidArgument, match=r"'fraction' gets the message.*pass type="):
+        Workers().worker("q", **options)(divide)
+    with open_memory() as mq, pytest.raises(InvalidArgument, match="pass type="):
+        drain(mq, "q", divide, **options)
+
+
+def test_a_decorator_may_decode_for_an_annotated_handler(caplog) -> None:
+    def handle(message: dict) -> None:
+        seen.append(message)
+
+    @functools.wraps(handle)
+    def decoding(message):
+        return handle(message.json())
+
+    seen, workers = [], Workers()
+    workers.worker("q")(decoding)
+    assert "unless a decorator decodes" in caplog.text
+    with open_memory() as mq:
+        mq.create_queue("q")
+        mq.send("q", json={"id": 7})
+        work(mq, workers)
+    assert seen == [{"id": 7}]
+
+
+def test_an_annotation_that_fits_a_message_needs_no_type(caplog) -> None:
     def divide(fraction: Fraction) -> None: ...
 
-    Workers().worker("q")(divide)
-    assert "pass type=Fraction" in caplog.text
-    caplog.clear()
     Workers().worker("q", type=Fraction)(divide)
-    for fitting in (mqlite.Message, mqlite.AsyncDelivery, Any, object, "NotImported"):
+    lists = (list, list[mqlite.Delivery], mqlite.Delivery | None)
+    for fitting in (mqlite.Message, mqlite.AsyncDelivery, Any, object, "NotImported", *lists):
         divide.__annotations__["fraction"] = fitting
         Workers().worker("q")(divide)
     assert "pass type=" not in caplog.text

@@ -28,6 +28,7 @@ from mqlite.receiver.signatures import (
     effective_signature,
     evaluate_annotation,
     is_generator,
+    is_wrapped,
     may_be_message,
     parameters_of,
     resolve_annotation,
@@ -67,6 +68,9 @@ def make_call_preparer(
     """
     if payload_type is None:
         check_message_handler(handler)
+        # A decorator may decode the message itself.
+        if not is_wrapped(handler) and (problem := describe_missing_type(handler)):
+            raise InvalidArgument(problem)
         if check_message is None:
             return _pass_message_list if batch_size else _pass_one_message
     return _make_decoding_preparer(
@@ -157,16 +161,18 @@ def _map_batch_results(
     return results
 
 
-def annotated_payload_type(handler: Handler) -> type | None:
-    """Returns the class with which the handler's first parameter is annotated. Returns None if the
-    parameter might be meant for the message, or for a list of messages."""
-    parameters = parameters_of(handler)
-    if not parameters:
-        return None
-    annotation = resolve_annotation(handler, parameters[0].annotation)
-    if not isinstance(annotation, type) or annotation is list or may_be_message(annotation):
-        return None
-    return annotation
+def describe_missing_type(handler: Handler) -> str:
+    """Returns what is wrong if the handler's first parameter is annotated as something that can be
+    neither a message nor a list of messages."""
+    for parameter in parameters_of(handler)[:1]:
+        annotation = resolve_annotation(handler, parameter.annotation)
+        if not (may_be_message(annotation) or may_be_message(annotation, batch=True)):
+            return (
+                f"handler parameter {parameter.name!r} gets the message, but is annotated as"
+                f" {inspect.formatannotation(annotation)}; pass type= for the decoded JSON body, or"
+                " annotate the message as mqlite.Delivery"
+            )
+    return ""
 
 
 def infer_payload_type(handler: Handler, *, is_batch: bool) -> Any:
