@@ -88,3 +88,40 @@ def test_a_full_disk_drops_arguments_but_no_canceled_step(tmp_path: Path) -> Non
     command = [*on_small_disk(disk, 3), sys.executable, "-c", DRAINING, str(disk)]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
+
+
+DEPLOYING = """
+import contextlib, sys
+import mqlite, pydantic
+
+def release(secret_type, alias_count):
+    app = mqlite.App(sys.argv[1] + "/jobs.db")
+    def sign_in(password: secret_type): ...
+    app.task(name="sign_in", aliases=[f"{n:0100}" for n in range(alias_count)])(sign_in)
+    return contextlib.closing(app)
+
+with release(str, 0) as app:
+    app.prepare()
+    with contextlib.suppress(mqlite.Unavailable):
+        while True:
+            app.mq.send("default", "x" * 3000)
+    with contextlib.suppress(mqlite.Unavailable):  # These writes use up the reserve.
+        for number in range(100_000):
+            app.mq.create_queue(f"{number:0200}")
+with release(str, 40) as app:  # So many aliases do not fit into the allocated pages.
+    app.prepare()
+with release(pydantic.SecretStr, 40) as app:
+    try:
+        app.prepare()
+    except mqlite.Unavailable as error:
+        print(error.reason)
+"""
+
+
+@pytest.mark.slow
+def test_a_full_disk_stops_only_a_release_that_adds_a_secret(tmp_path: Path) -> None:
+    disk = tmp_path / "disk"
+    command = [*on_small_disk(disk, 3), sys.executable, "-c", DEPLOYING, str(disk)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stdout) == (0, "disk_full\n"), ended.stderr
+    assert "cannot store what the code declares" in ended.stderr
