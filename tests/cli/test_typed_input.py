@@ -154,9 +154,10 @@ def test_a_file_is_read_or_its_encoding_is_named(cli, mq, monkeypatch, encoding)
         sent = cli("send", "q", "--batch=~/batch", "--endpoint", url, "--token", "t")
         response = Api(url, "t").request("POST", "/mqlite.v1.QueueService/Send", request)
     if encoding == "cp1252":
-        assert "save it as UTF-8" in sent.err
-        assert b"save it as UTF-8" in response.raw
-        with pytest.raises(CommandError, match="save it as UTF-8"):
+        advice = "may be Windows-1252 or Latin-1); save it as UTF-8"
+        assert advice in sent.err
+        assert advice.encode() in response.raw
+        with pytest.raises(CommandError, match="may be Windows-1252"):
             configured("sqlite: {db_name: Köln}", encoding)
     else:
         assert [each.subject for each in mq.peek("q")] == ["Köln"] * 2

@@ -62,4 +62,6 @@ def decode_text(data: bytes) -> str:
         return data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
         line = error.object[: error.start].decode(error.encoding).count("\n") + 1
-        raise ValueError(f"line {line} is not {error.encoding.upper()}; save it as UTF-8") from None
+        encoding = error.encoding.upper()
+        hint = " (it may be Windows-1252 or Latin-1)" if encoding == "UTF-8" else ""
+        raise ValueError(f"line {line} is not {encoding}{hint}; save it as UTF-8") from None

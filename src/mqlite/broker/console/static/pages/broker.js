@@ -100,7 +100,7 @@ function database({ backend, runtime, started_at_ms, version }, status) {
     Kind: backend,
     Place: status ? status.location : undefined,
     SQLite: status?.sqlite_version,
-    Schema: runtime.schema_version,
+    "Schema version": runtime.schema_version,
     "A read takes": runtime.ping_seconds === null ? "unknown" : duration(runtime.ping_seconds * 1000),
     Size: runtime.db_size_available ? bytes(runtime.db_size_bytes) : undefined,
     Log: runtime.wal_size_bytes === null ? undefined : bytes(runtime.wal_size_bytes),
