@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import psutil
@@ -90,6 +91,8 @@ def test_every_block_runs(python, tmp_path):
         "ok: action=replay subscription=review replayed=1 until=now",
     ]
     assert result.startswith("5\n")
+    with closing(sqlite3.connect(folder / "jobs.db")) as db:
+        assert db.execute("SELECT count(*) FROM sums").fetchone() == (1,)
     for command, sign_of_life in {"serve": "ready: ", "worker": "working on "}.items():
         log = (tmp_path / "wrapper" / command).read_text()
         assert sign_of_life in log
