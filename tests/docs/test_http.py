@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import subprocess
 from typing import Any
 
 import pytest
 
-from mqlite import errors
+from mqlite import errors, testing
 from mqlite.broker.rpc_openapi import openapi_json
 from mqlite.requests.settings import ConfigFields
 from mqlite.requests.settling import Abandon, Reject, Settlement
@@ -16,6 +18,8 @@ from mqlite.types.jobs import Limit, OutJob
 from mqlite.types.keys import AccessKey
 from mqlite.types.messages import PeekedMessage
 from mqlite.wire.contract import RPC_BY_PATH
+from support import external
+from support.patience import eventually
 
 from . import pages
 
@@ -25,6 +29,15 @@ LISTED_BY_NAME = [
     for row in pages.rows(pages.section(PAGE, "Other operations").partition("\nThese return")[0])
     for service, methods in zip(("QueueService", "AdminService"), row[1:], strict=True)
     for method in pages.quoted(methods)
+]
+INTERNAL = {
+    kind: pages.quoted(names)
+    for kind, names in pages.rows(pages.section(PAGE, "Used only by mqlite"))
+}
+LISTED_BY_NAME += [
+    f"/mqlite.v1.{service}/{method}"
+    for service in ("QueueService", "AdminService")
+    for method in INTERNAL[service]
 ]
 
 
@@ -83,6 +96,7 @@ OF_OTHERS = set().union(*MATTERS.values())
 def test_request_fields(path: str) -> None:
     request = RPC_BY_PATH[path].request_type
     ignored = OF_OTHERS - MATTERS.get(request, set()) if issubclass(request, Settlement) else set()
+    ignored |= {*INTERNAL["request fields"]}
     expected = [name for name in request.__struct_fields__ if name not in ignored]
     assert documented()[path][0] == expected
 
@@ -90,9 +104,8 @@ def test_request_fields(path: str) -> None:
 @pytest.mark.parametrize("path", documented())
 def test_response_fields(path: str) -> None:
     answer = [name for name in documented()[path][1] if name != "{}"]
-    assert not answer or sorted(answer) == sorted(
-        RPC_BY_PATH[path].response_type.__struct_encode_fields__
-    )
+    fields = {*RPC_BY_PATH[path].response_type.__struct_encode_fields__}
+    assert not answer or sorted(answer) == sorted(fields - {*INTERNAL["response fields"]})
 
 
 @pytest.mark.parametrize(
@@ -126,3 +139,43 @@ def test_the_error_table_lists_every_error() -> None:
     assert table == {
         (kind.status, kind.code) for kind in kinds if issubclass(kind, errors.MqliteError)
     } | {(409, errors.SUBSCRIPTION_NOT_EMPTY)}
+
+
+HANDLER = """
+import { existsSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+
+let calls = 0;
+
+export async function handle(body) {
+  while (!existsSync("go")) await sleep(10);
+  if (++calls === 1) throw new Error(`cannot ship ${body}`);
+}
+"""
+
+
+@pytest.mark.slow
+def test_the_consumer_loop_renews_abandons_with_a_delay_and_completes(tmp_path) -> None:
+    [program] = re.findall(r"^```js\n(.*?)^```$", pages.text(PAGE), re.MULTILINE | re.DOTALL)
+    (tmp_path / "consumer.mjs").write_text(program)
+    (tmp_path / "handler.mjs").write_text(HANDLER)
+    command = [external.program("node"), "consumer.mjs"]
+    with testing.open_memory() as mq, mq.serving(tokens=["mqk_docs"]) as url:
+        mq.create_queue("orders", lock_duration="300ms")
+        number = mq.send("orders", "order 7")
+        environment = {**os.environ, "MQLITE_ENDPOINT": url, "MQLITE_TOKEN": "mqk_docs"}
+        with subprocess.Popen(command, cwd=tmp_path, env=environment) as consumer:
+            try:
+                for _ in range(4):  # The handler outlasts its first lease.
+                    eventually(lambda: mq.peek("orders")[0].locked_until_ms == mq.clock.now() + 300)
+                    testing.later(mq, "200ms")
+                (tmp_path / "go").touch()
+                eventually(lambda: mq.stats("orders").scheduled == 1)
+                [waiting] = mq.peek("orders")
+                assert (waiting.delivery_count, waiting.visible_at_ms) == (1, mq.clock.now() + 2000)
+                [failure] = mq.failures("orders", number)
+                assert failure.error == "Error: cannot ship order 7"
+                testing.later(mq, "2s")
+                eventually(lambda: not mq.peek("orders"))
+            finally:
+                consumer.kill()

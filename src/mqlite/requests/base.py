@@ -52,7 +52,12 @@ class WatchRequest(Request[T], dict=True):
 
 
 class CheckName(Request[str]):
-    """Returns a hint about a name, or "" if it needs none. `docs/http.md` lists the kinds."""
+    """Returns a hint about a name, or "" if it needs none.
+
+    The kinds are "queue", "topic", "subscription", "schedule", "task", "paused_task", "limit",
+    "override", "job" and "redrive". "property" and "paused_property" also take a `value`, and
+    "moved_schedule" takes the schedule's queue as its `value`.
+    """
 
     kind: str = ""
     name: str = ""
