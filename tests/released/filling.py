@@ -56,6 +56,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= month_ends(mq)
     if hasattr(mqlite, "InvalidResult"):
         notes |= typed_values(mq) | periodic_failure(mq) | declarations(mq)
+    if hasattr(mqlite, "TooManySubscriptions"):
+        notes |= lifetimes(mq) | kept_mismatch(mq) | ordered_jobs(mq) | deploys(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -611,6 +613,50 @@ def declarations(mq):
     mq.create_queue("review", kind="subscription", max_delivery_count=7)
     mq.publish("carts", json={"total": Decimal("499.90")})
     return {"declarations": "review"}
+
+
+def lifetimes(mq):
+    mq.subscribe("alarms", "tail", lifetime="2d")
+    mq.publish("alarms", "smoke")
+    return {"lifetimes": "tail"}
+
+
+def kept_mismatch(mq):
+    """Two dead letters of a failed filter. A redrive has kept the first as a mismatch."""
+    mq.subscribe("refunds", "large refunds", expr="body_json.total > 100")
+    for total in ("5.00", "500.00"):
+        mq.publish("refunds", json={"total": Decimal(total)})
+    mq.subscribe("refunds", "large refunds", expr="float(body_json.total) > 100")
+    assert mq.redrive("large refunds", max_messages=1).filtered_out == 1
+    return {"kept_mismatch": "large refunds"}
+
+
+def ordered_jobs(mq):
+    """A FIFO group with a limit: a completed job, a canceled one that still runs, and a third."""
+    mq.create_queue("accounts", ordering_mode="group_fifo", **_KEEP)
+    limit = mqlite.limit("bank", concurrency=2)
+    ids = [mq.enqueue("accounts", body, group_id="a", limit=limit).id for body in "123"]
+    mq.receive("accounts")[0].complete()
+    from mqlite.requests.receiving import Receive  # Only a worker's lease holds the group.
+
+    mq.do(Receive(queue="accounts", worker=True))
+    mq.cancel_job(ids[1])
+    return {"ordered_jobs": ids}
+
+
+def declare_sweep(mq, cron):
+    app = mqlite.App(mq, queue="sweeps")
+    app.task(name="sweep", cron=cron)(lambda: None)
+    return app
+
+
+def deploys(mq):
+    """A periodic task that two releases have declared, and whose time an operator has changed."""
+    for cron in ("0 1 1 1 *", "0 2 1 1 *"):
+        with testing.open_app(app := declare_sweep(mq, cron), mq):
+            app.prepare()
+    mq.update_schedule("sweep", cron="0 3 1 1 *", subject="sweep")
+    return {"deploys": "sweep"}
 
 
 def schedules(mq: Any) -> None:

@@ -51,6 +51,7 @@ _COMMANDS = f"""
     create-queue e; send e x --group g; erase --queue e --group-id g
     jobs enqueue e x {_WEIGHTED}; jobs enqueue e x {_WEIGHTED} --id w; jobs show w
     limits set w --quota 9 --share-concurrency 2; limits list
+    subscribe t brief --lifetime 1h; list-subscriptions; delete-subscription t brief
     topics pause u; topics resume u; topics delete u; status; observe; unsubscribe t s
 """
 _ON_A_FILE = """
@@ -73,6 +74,10 @@ _CALLS: list[tuple[str, dict[str, Any]]] = [
     ("Queue/Receive", {"queue": "r"}),
     ("Queue/Complete", {"queue": "r", "LEASE": True}),
     ("Queue/Send", {"queue": "nowhere", "messages": [_MESSAGE]}),
+    ("Admin/Subscribe", {"topic": "rt", "name": "removed"}),
+    ("Admin/DeleteSubscription", {"topic": "rt", "name": "removed"}),
+    ("Admin/CreateQueue", {"name": "deleted"}),
+    ("Admin/DeleteQueue", {"name": "deleted"}),
     ("Auth/CreateKey", {"id": _KEY[::-1], "name": "n", "permissions": ["send"]}),
     ("Auth/ListKeys", {}),
     *((f"Admin/{name}", {}) for name in ("ListQueues", "ListSubscriptions", "ListStats", "Status")),
