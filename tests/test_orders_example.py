@@ -120,7 +120,7 @@ def test_odd_events_are_recorded_and_stop_only_their_own_customer(orders, mq):
 
 
 def test_the_guides_command_drops_one_event(orders, command):
-    typed = re.search(r"`mqlite (purge-dlq .*?)`", pages.text("docs/concepts.md"))[1]
+    typed = re.search(r"mqlite (purge-dlq \w+ --seq) 12", pages.text("docs/operations.md"))[1]
     with mqlite.open("shop.db") as mq:
         orders.prepare.prepare(mq)
         for customer in ("ada", "bob"):
@@ -130,7 +130,7 @@ def test_the_guides_command_drops_one_event(orders, command):
             == 0
         )
         ada, _ = mq.peek("billing", state="dead_lettered")
-        words = shlex.split(typed.replace("N", str(ada.seq_number)))
+        words = [*shlex.split(typed), str(ada.seq_number)]
         assert command(*words, "--db=shop.db").wait(PATIENCE_S) == 0
         assert [each.group_id for each in mq.peek("billing")] == ["bob"]
 

@@ -77,7 +77,9 @@ def _object(schema: dict[str, Any], base: tuple[str, list[str]]) -> Iterator[str
     """Names each field once. Those without an explanation share a line."""
     name, inherited = base
     extends = f" It has the fields of [{name}](#{name.lower()}), and these:" if name else ""
-    yield from (schema["description"] + extends, "")
+    # The first sentence only rephrases the object's name, or the operation that links to it.
+    if notes := (schema["description"].partition(". ")[2] + extends).strip():
+        yield from (notes, "")
     own = {field: text for field, text in _fields(schema).items() if field not in inherited}
     explained = [field for field in own if "description" in schema["properties"][field]]
     if plain := [text for field, text in own.items() if field not in explained]:

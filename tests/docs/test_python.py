@@ -16,6 +16,7 @@ from mqlite.types.queues import QueueSettings
 from . import pages
 
 PAGE = "docs/python.md"
+MESSAGE_FIELDS = pages.section(PAGE, "Receiving") + pages.section("docs/http.md", "Messages")
 
 
 def public(kind: type) -> list[str]:
@@ -29,12 +30,12 @@ def test_every_operation_is_named(name: str) -> None:
 
 @pytest.mark.parametrize("name", public(mqlite.Message))
 def test_every_attribute_of_a_message_is_named(name: str) -> None:
-    part = pages.section(PAGE, "Receiving") + pages.section(PAGE, "Settling")
+    part = MESSAGE_FIELDS + pages.section(PAGE, "Settling")
     assert name == "mq" or re.search(rf"`{name}\b", part)
 
 
 def test_every_field_of_a_peeked_message_is_named() -> None:
-    named = set(re.findall(r"`(\w+)[`(]", pages.section(PAGE, "Receiving")))
+    named = set(re.findall(r"`(\w+)[`(]", MESSAGE_FIELDS))
     assert set(PeekedMessage.__struct_fields__) <= named
 
 

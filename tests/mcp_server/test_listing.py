@@ -216,9 +216,7 @@ def test_the_life_of_a_lock_is_explained(listed: dict[str, Tool]) -> None:
         assert word in INSTRUCTIONS
 
 
-def test_the_page_has_every_tool_with_its_arguments() -> None:
-    table = {
-        pages.quoted(row[0])[0]: pages.quoted(row[1])
-        for row in pages.rows(pages.section(PAGE, "Tools"))
-    }
-    assert table == {tool.name: [argument.name for argument in tool.arguments] for tool in TOOLS}
+def test_the_page_names_every_tool() -> None:
+    rows = pages.rows(pages.section(PAGE, "Tools"))
+    named = [name for _, tools in rows for name in pages.quoted(tools)]
+    assert sorted(named) == sorted(tool.name for tool in TOOLS)
