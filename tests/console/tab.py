@@ -31,6 +31,9 @@ class Tab:
         page.on("console", self._said)
         page.on("pageerror", lambda error: self.complaints.append(str(error)))
         page.on("dialog", self._hijacked)
+        self._devtools = page.context.new_cdp_session(page)
+        self._devtools.send("Animation.enable")
+        self.set_animation_speed(100)
 
     @classmethod
     @contextmanager
@@ -58,6 +61,10 @@ class Tab:
     def go(self, address: str = "#/") -> None:
         """Open an address, such as `#/queues/orders`."""
         self.page.goto(f"{self.url}/ui/{address}")
+
+    def set_animation_speed(self, factor: int) -> None:
+        """An animation times how long a button ignores clicks after a new warning. 0 stops that time."""
+        self._devtools.send("Animation.setPlaybackRate", {"playbackRate": factor})
 
     def renew(self) -> None:
         """Let the page ask for news now, as when somebody comes back to the tab."""

@@ -94,6 +94,18 @@ export const debounced = (part, then) => ({ target }) => {
   part.timer = setTimeout(() => then(Object.fromEntries(new FormData(target.form))), 350);
 };
 
+/** Throws a `loss` as a warning, unless it is no more than the one that the form showed when it was submitted. On a
+ * busy queue a number never stands still, so a second warning for the same values covers any number. */
+function confirmLoss(loss, shown, values) {
+  if (!loss) return;
+  const subject = JSON.stringify([values, loss.text]);
+  const isRepeated = shown?.subject === subject;
+  if (isRepeated && (shown.coversMore || !(loss.number > shown.number))) return;
+  const text = [loss.counted, loss.text].filter(Boolean).join(" ");
+  const problem = formError(`Nothing was saved yet. ${text} Save again to confirm${isRepeated ? ", also for any that are added until then" : ""}.`);
+  throw Object.assign(problem, { loss: { subject, number: loss.number, coversMore: isRepeated } });
+}
+
 let forms = 0;
 
 /**
@@ -105,6 +117,8 @@ let forms = 0;
  *   A `half` field takes half a row, and `more` fields are collapsed at the bottom.
  * - check(values, edited): throws to prevent the request. `edited` has the values that differ from their
  *   field's `value`.
+ * - lossOf(values, edited): if the request would destroy something, returns {text, number, counted}, and the user must
+ *   submit the same values again. `counted` is a sentence with the `number` of lost items; both are optional.
  * - request(values, edited): builds the request, or returns null if there is nothing to save.
  * - submit: the label of the button.
  * - done(response, values): runs on success, and returns the message to show. It may be async.
@@ -113,14 +127,14 @@ let forms = 0;
  *
  * An error with a `remedy` of {label, values} gets a button that fills in those values and submits again.
  */
-export function form(part, { fields, check, request, submit, done, explain, cancel, danger }) {
+export function form(part, { fields, check, lossOf, request, submit, done, explain, cancel, danger }) {
   part.id ??= `form${++forms}`;
   const shown = fields.filter(Boolean);
 
   const blame = (problem) => {
     // The broker's error message names the invalid field.
     const named = shown.find(({ name }) => new RegExp(`(^|[^\\w])${name}([^\\w]|$)`).test(problem.message));
-    part.problem = { text: problem.message, field: problem.field ?? named?.name, remedy: problem.remedy };
+    part.problem = { text: problem.message, field: problem.field ?? named?.name, remedy: problem.remedy, loss: problem.loss };
     part.busy = false;
     redraw();
     const blamed = document.getElementById(`${part.id}-${part.problem.field}`);
@@ -130,12 +144,13 @@ export function form(part, { fields, check, request, submit, done, explain, canc
   const run = async (event) => {
     event.preventDefault();
     if (part.busy) return;
-    const element = event.target;
+    const element = event.target, shownLoss = part.problem?.loss;
     try {
       const values = read(element, shown);
       Object.assign(part, { busy: true, problem: null });
       redraw();
       await check?.(values, editedOf(values, shown));
+      confirmLoss(await lossOf?.(values, editedOf(values, shown)), shownLoss, values);
       const built = request(values, editedOf(values, shown));
       const confirmation = await done(built ? await call(built) : {}, values);
       part.busy = false;
@@ -175,7 +190,7 @@ export function form(part, { fields, check, request, submit, done, explain, canc
       "footer",
       copies(current),
       cancel && h("button", { type: "button", onclick: cancel }, "Cancel"),
-      h("button", { class: danger ? "danger" : "primary", disabled: part.busy }, submit),
+      h("button", { class: danger || part.problem?.loss ? "danger" : "primary", disabled: part.busy }, submit),
     ),
   );
 }

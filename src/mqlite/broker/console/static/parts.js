@@ -72,7 +72,7 @@ export const empty = (title, text, ...actions) =>
   h("div.empty", h("strong", title), h("p", text), actions.length > 0 && h("div.actions", actions));
 
 /** Renders a notice. `tone` is info, good, warn or bad. */
-export const notice = (tone, ...content) => h("div.notice", { class: tone }, content);
+export const notice = (tone, ...content) => h("div.notice", { class: tone, role: tone === "bad" && "alert" }, content);
 
 /** Renders a bar that shows a queue's messages by state. */
 export function spread(stats) {
