@@ -531,6 +531,7 @@ def test_a_dead_letter_of_a_failed_filter_shows_no_content(shop: Shop) -> None:
         assert reply.status == 200
         assert not any(word in reply.raw for word in (b"hidden", b"body_size", b"string >"))
     assert shop.client.peek("native", expr='body_text contains "hidden"') == []
+    assert shop.client.peek("native", expr="body_json.total > 100").warning == ""
     by_id = shop.client.peek("native", message_id="hidden")
     assert (by_id, by_id.examined) == ([], 0)
 

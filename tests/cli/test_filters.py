@@ -26,6 +26,14 @@ did you mean "subject"?
 """
 
 
+@pytest.mark.parametrize("command", [("peek", "q"), ("bulk", "delete", "--queue", "q")])
+def test_a_search_warns_of_its_failing_filter(cli: Run, ok: Ok, command: tuple[str, ...]) -> None:
+    ok("create-queue", "q")
+    ok("send", "q", "text")
+    result = cli(*command, "--expr", "int(body_text) > 100")
+    assert result.err.count("warning: messages for which the filter fails are left out") == 1
+
+
 def test_subscribing_with_a_filter(cli: Run, ok: Ok) -> None:
     ok("subscribe", "events", "eu", "--expr", 'subject == "eu"')
     ok("subscribe", "events", "all", "--expr", " ")

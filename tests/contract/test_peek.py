@@ -139,6 +139,31 @@ def test_a_filter_that_cannot_be_used_is_refused_with_the_place(mq: MQ) -> None:
         mq.peek("q", expr="nonsense == 1")
 
 
+def test_a_search_reports_the_first_error_of_its_filter_without_values(mq: MQ) -> None:
+    mq.create_queue("q")
+    for body in {}, {"total": "secret"}, {"total": 500}:
+        mq.send("q", json=body)
+    for expr, error in (
+        ("body_json.total > 100", "string > int"),
+        ("int(body_json.total) > 100", "int(…)"),
+    ):
+        page = mq.peek("q", expr=expr)
+        assert (seqs(page), error in page.warning, "secret" in page.warning) == ([3], True, False)
+    assert mq.peek("q", expr="body_json.missing > 100").warning == ""
+
+
+@pytest.mark.parametrize("target", ["q", "topic"])
+@pytest.mark.parametrize("dry_run", [True, False])
+def test_a_bulk_action_warns_of_its_failing_filter(mq: MQ, target: str, dry_run: bool) -> None:
+    mq.create_topic("topic", retain="1d")
+    mq.subscribe("topic", "q")
+    for total in "500", 500:
+        mq.publish("topic", json={"total": total}, properties={"tenant": "a"})
+    selection = {"queue": target, "properties": {"tenant": "a"}, "expr": "body_json.total > 100"}
+    with pytest.warns(UserWarning, match="left out: .*string > int"):
+        assert mq.delete_matching(**selection, dry_run=dry_run) == 1
+
+
 def test_a_bounded_search_reports_where_to_continue(
     mq: MQ, monkeypatch: pytest.MonkeyPatch
 ) -> None:

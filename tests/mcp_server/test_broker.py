@@ -70,6 +70,13 @@ def test_defer_and_receive_deferred(agent: Agent) -> None:
     assert message["lock_token"] != lease["lock_token"]
 
 
+def test_a_peek_warns_of_its_failing_filter(agent: Agent, mq: Embedded) -> None:
+    mq.create_queue("q")
+    mq.send("q", json={"total": "500"})
+    assert "string > int" in agent.ok("peek", queue="q", expr="body_json.total > 100")["warning"]
+    assert "warning" not in agent.ok("peek", queue="q", expr="body_json.missing > 100")
+
+
 def test_a_redrive_says_what_the_filter_has_decided(agent: Agent, mq: Embedded) -> None:
     mq.subscribe("orders", "review", expr="body_json.total > 100")
     for total in ("500", "5", "many"):

@@ -44,15 +44,15 @@ def erase_next_page(
         return BulkProgress(), not (position and request.queue)
     erases = not request.jobs_only and (not request.states or "completed" in request.states)
     (id_, name), *others = topics
-    examined, count, number = yield from retaining.erase_page(
+    page, count = yield from retaining.erase_page(
         name, criteria, number if id_ == topic_id else 0, dry_run=request.dry_run or not erases
     )
-    warning = ""
+    number, warning = page.next_from_seq, page.warning
     if count and not erases:
         count, number = 0, 0
         warning = f"the history of topic {name!r} keeps matching messages; erase removes them"
     cursor = f"history:{id_}:{number}" if number else f"history:{others[0][0]}:0" if others else ""
-    progress = BulkProgress(examined=examined, count=count, cursor=cursor, warning=warning)
+    progress = BulkProgress(examined=page.examined, count=count, cursor=cursor, warning=warning)
     return progress, not (cursor or request.queue)
 
 
