@@ -57,6 +57,22 @@ def test_a_key_for_named_queues_is_made_and_listed(guarded: Tab, mq: Embedded) -
     assert [key.queues for key in mq.list_keys().keys] == [("orders", "billing.*")]
 
 
+def test_an_expiry_must_be_in_the_future_and_is_shown_on_a_phone(guarded: Tab) -> None:
+    guarded.page.set_viewport_size({"width": 390, "height": 800})
+    guarded.go("#/keys")
+    guarded.fill("Token", ADMINISTRATOR)
+    guarded.click("Sign in")
+    guarded.click("New key")
+    guarded.fill("Name", "shop")
+    guarded.fill("Expires", "2001-01-01T12:00")
+    guarded.answer("Create key")
+    guarded.see("This must be in the future, or empty.")
+    guarded.fill("Expires", "2101-06-15T12:00")
+    guarded.answer("Create key")
+    guarded.answer("Done")
+    expect(guarded.page.locator("td time[datetime^='2101-06']")).to_be_in_viewport(ratio=1)
+
+
 def test_a_monitor_sees_topics_and_can_change_nothing(guarded: Tab, mq: Embedded) -> None:
     mq.subscribe("events", "billing", expr="subject == 'secret'")
     guarded.fill("Token", MONITOR)

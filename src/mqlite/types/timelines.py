@@ -42,3 +42,7 @@ class Timeline(msgspec.Struct, kw_only=True):
     pending_cleanups: list[PendingCleanup] = []
     reported_cost: int = 0
     """The job's latest `report_cost`, or 0."""
+    failure_handler: str = ""
+    """The id of the job that its task's `on_failure` has last enqueued for it."""
+    handled_failure: str = ""
+    """For such a job, the id of the job that had failed."""

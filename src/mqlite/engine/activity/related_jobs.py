@@ -13,7 +13,7 @@ from mqlite.engine.activity import cost_reports, timeline, workers
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import failure_history
-from mqlite.engine.state.jobs import cancel_calls
+from mqlite.engine.state.jobs import cancel_calls, job_notes
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job
@@ -61,13 +61,22 @@ def read_timeline(job_id: str, related_ids: Sequence[str]) -> OperationSteps[Tim
     attempts = yield from timeline.timed_attempts(job_id)
     ids = [job_id, *related_ids]
     cleanups = yield from _read_cleanups(ids)
+    job = (yield from job_tracking.find_jobs([job_id])).get(job_id)
     return Timeline(
         attempts=attempts,
         related=(yield from _read_related([*ids, *(job.id for job in cleanups)])),
         cleanups=cleanups,
         pending_cleanups=(yield from _read_pending_cleanups(ids)),
         reported_cost=(yield from cost_reports.read_reported_cost(job_id)),
+        failure_handler=(yield from _read_link(job, "failure_handler")),
+        handled_failure=(yield from _read_link(job, "handled_failure")),
     )
+
+
+def _read_link(job: Job | None, kind: job_notes.NoteKind) -> OperationSteps[str]:
+    notes = (yield from job_notes.read(job.seq_number, kind)) if job else []
+    linked = yield from _read_noted_jobs(notes)
+    return linked[-1].id if linked else ""
 
 
 def _read_related(ids: Sequence[str]) -> OperationSteps[dict[str, RelatedJob]]:
@@ -90,7 +99,12 @@ def _read_related(ids: Sequence[str]) -> OperationSteps[dict[str, RelatedJob]]:
 
 def _read_cleanups(ids: Sequence[str]) -> OperationSteps[list[Job]]:
     notes = yield Statement(cancel_calls.SELECT_CLEANUP_NOTES, (json.dumps(ids),))
-    seqs = sorted({msgspec.json.decode(data) for (data,) in notes})[-_MAX_CLEANUPS:]
+    return (yield from _read_noted_jobs([data for (data,) in notes]))
+
+
+def _read_noted_jobs(notes: Sequence[bytes]) -> OperationSteps[list[Job]]:
+    """Returns the newest jobs whose sequence numbers these notes hold, unless they were erased."""
+    seqs = sorted({*map(msgspec.json.decode, notes)})[-_MAX_CLEANUPS:]
     rows = (yield Statement(SELECT_CLEANUPS, (json.dumps(seqs),))) if seqs else []
     return sorted(map(job_tracking.job_from_row, rows), key=lambda job: job.seq_number)
 

@@ -13,6 +13,7 @@ const MAX_NAMED = 5;
 // The last field is that of a message, and the three before it are those of a job.
 const COMPARED = ["seq_number", "state", "attempts", "waits", "finished_at_ms", "dead_lettered_at_ms"];
 const RERUN = "a rerun has made unnecessary. A job's own page can still retry it";
+const NO_MESSAGE = "can no longer be retried, because a purge or a limit has deleted the dead letter";
 
 const isSame = (one, other) => COMPARED.every((name) => one[name] === other[name]);
 
@@ -45,12 +46,12 @@ function namesOf(jobs) {
   return names.join(", ") + (jobs.length > MAX_NAMED ? ` and ${counted(jobs.length - MAX_NAMED, "other job")}` : "");
 }
 
-/** Returns the result's text, and warns if the action has left out jobs. `rerun` of them were left out for a rerun.
- * An action that was stopped has no `responses` for the jobs that it did not reach. */
-function outcome(action, changed, responses, why, rerun = 0) {
+/** Returns the result's text, and warns if the action has left out jobs. `others` has [number, reason] for those that
+ * were not left out for `why`. An action that was stopped has no `responses` for the jobs that it did not reach. */
+function outcome(action, changed, responses, why, others = []) {
   const { done } = ACTIONS[action];
-  warnOfLeftOut(done, responses.length - changed - rerun, "job", why);
-  warnOfLeftOut(done, rerun, "job", RERUN);
+  const rest = others.reduce((sum, [number]) => sum - number, responses.length - changed);
+  for (const [number, reason] of [[rest, why], ...others]) warnOfLeftOut(done, number, "job", reason);
   return `${outOf(changed, responses.length)} ${done}`;
 }
 
@@ -151,7 +152,7 @@ async function sendStep(step) {
 
 /** Returns the options of an `act` that retries these jobs. */
 export function retry(jobs) {
-  const retried = new Set(), rerun = new Set(), isReplaced = rerunCheck(jobs);
+  const retried = new Set(), rerun = new Set(), purged = new Set(), isReplaced = rerunCheck(jobs);
   return {
     text: `${namesOf(jobs)} will be retried now, with any failed children. The steps that a failure canceled are restored.`,
     request: jobs.toSorted(bySeq).map(({ id, state }) => request("AdminService/BulkStep", { action: "retry", job: id, states: [state], restore: true })),
@@ -164,9 +165,10 @@ export function retry(jobs) {
       else if (await isReplaced(stored)) rerun.add(job.id);
       else totals = await sendStep(step);
       if (totals.changed) retried.add(job.id);
+      else if (!rerun.has(job.id) && stored.state === "failed" && !(await unchanged(stored.queue, [stored])).length) purged.add(job.id);
       return totals;
     },
-    done: (_, responses) => outcome("retry", retried.size, responses, CHANGED, rerun.size) + outcomeOfRetry(responses.reduce((sum, { restored }) => sum + restored, 0), 0),
+    done: (_, responses) => outcome("retry", retried.size, responses, CHANGED, [[rerun.size, RERUN], [purged.size, NO_MESSAGE]]) + outcomeOfRetry(responses.reduce((sum, { restored }) => sum + restored, 0), 0),
   };
 }
 

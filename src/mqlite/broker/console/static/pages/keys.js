@@ -50,10 +50,10 @@ const statusText = (key) => [
 const COLUMNS = [
   { name: "name", label: "Name", value: ({ name }) => name },
   { name: "state", label: "State", value: state, cell: statusText },
+  { name: "expires", label: "Expires", number: true, value: (key) => key.expires_at_ms || Infinity, cell: (key) => time(key.expires_at_ms) },
   { name: "permissions", label: "Permissions", value: ({ permissions }) => permissions.join(", ") },
   { name: "queues", label: "Queues", value: ({ queues }) => (queues ? queues.map((name) => (name.includes(",") ? JSON.stringify(name) : name)).join(", ") || "(none)" : "(all)") },
-  { name: "created", label: "Created", number: true, value: (key) => key.created_at_ms, cell: (key) => time(key.created_at_ms) },
-  { name: "expires", label: "Expires", number: true, wide: true, value: (key) => key.expires_at_ms || Infinity, cell: (key) => time(key.expires_at_ms) },
+  { name: "created", label: "Created", number: true, wide: true, value: (key) => key.created_at_ms, cell: (key) => time(key.created_at_ms) },
   { name: "id", label: "Id", plain: true, wide: true, value: ({ id }) => id, cell: ({ id }) => copyable(id, h("code", id.slice(0, 8), "…")) },
 ];
 
@@ -90,6 +90,9 @@ const create = (id) =>
         { name: "expires_at_ms", label: "Expires", kind: "time", hint: "Empty: never", half: true },
         { name: "queues", label: "Queues", kind: "area", attributes: { rows: 2 }, hint: "One queue, topic or prefix* per line; the key then handles only their messages. Empty: no limit" },
       ],
+      check({ expires_at_ms: at }) {
+        if (at && at <= now()) throw Object.assign(new Error("This must be in the future, or empty."), { field: "expires_at_ms" });
+      },
       request: ({ permissions, queues, ...values }) =>
         request("AuthService/CreateKey", { id, permissions: permissions.split(","), ...values, ...limitTo(queues) }),
       submit: "Create key",

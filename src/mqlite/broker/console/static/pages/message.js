@@ -16,10 +16,16 @@ export const message = {
   path: "queues/:queue/:number",
   title: ({ params }) => `Message ${params.number}`,
   needs: "manage",
-  load: (page) => lookUp(page, page.params.queue, Number(page.params.number)),
+  async load(page) {
+    const { queue, number } = page.params;
+    const found = await lookUp(page, queue, Number(number));
+    if (found.message?.dead_letter_reason !== "FilterError") return found;
+    const { subscriptions } = await page.call("AdminService/ListSubscriptions");
+    return { ...found, subscription: subscriptions.find(({ name }) => name === queue) };
+  },
   view(page) {
     const { queue, number } = page.params;
-    const { message, attempts } = page.data;
+    const { message, attempts, subscription } = page.data;
     const next = h("button.changes", { type: "button", onclick: () => receive(request("QueueService/Receive", { queue })) }, "Receive next");
     if (!message) {
       return [heading(`Message ${number}`), empty("Message not found", "It was completed, canceled or purged, or never existed.", next), timeline(attempts)];
@@ -33,6 +39,7 @@ export const message = {
         (!message.sensitive || page.part("body").revealed) && h("button.changes", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
       ),
       settling(queue, message) ?? h("p", messageBadge(message), " ", why(queue, message)),
+      subscription && card("Current filter", h("pre.short", { tabindex: 0 }, subscription.expr || "(everything)"), h("a", { href: href("topics", subscription.topic, { find: queue }) }, `Edit it in ${subscription.topic}`)),
       card(null, details(page, message)),
       body(page, message),
       timeline(attempts),
