@@ -241,6 +241,28 @@ def test_a_key_without_manage_changes_only_what_an_administrator_has_prepared(mq
 
 
 @pytest.mark.parametrize("way", ["http"])
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_replaced_declaration_does_not_get_the_administrators_permissions(
+    mq, connect, is_prepared, restarts
+):
+    weak, new = connect("listen"), {"cron": THREE, "lock_duration": 120}
+    administrator = build(mq, cron=TWO, lock_duration=60)
+    administrator.prepare()
+    beat = start(weak, "new", beats=False, **new)
+    if is_prepared:
+        build(mq, **new).prepare()
+        start(weak, "second", beats=False, **new)
+    administrator.prepare()
+    if restarts:
+        start(weak, "restarted", **new)
+    else:
+        beat()
+    assert schedules(mq) == [("nightly", THREE if is_prepared else TWO, False)]
+    assert mq.list_queues()[0].config.lock_duration_ms == (120_000 if is_prepared else 60_000)
+
+
+@pytest.mark.parametrize("way", ["http"])
 @pytest.mark.parametrize("permission", ["send", "listen"])
 def test_a_key_that_may_not_store_a_handler_starts_once_it_is_stored(
     mq, connect, caplog, permission
