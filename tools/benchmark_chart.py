@@ -32,6 +32,12 @@ TASK_COLUMNS = {
     "Draining": "Drain/s",
     "Median latency": "Latency, median / 99th percentile, ms",
 }
+FLUSHED_MESSAGE_ROWS = {
+    label: row
+    for label, row in MESSAGE_ROWS.items()
+    if label not in ("10 subscribers", "Ordered groups")
+}
+FLUSHED_TASK_COLUMNS = TASK_COLUMNS | {"Median latency": "Latency, median, ms"}
 STEP_ROWS = {
     "SQLite, 8 jobs": "SQLite, 8 jobs at a time, 10 steps each",
     "PostgreSQL, 8 jobs": "PostgreSQL, 8 jobs at a time",
@@ -83,11 +89,17 @@ def read_ratios() -> list[dict[str, Ratios]]:
     broker, file, postgres = "mqlite, broker", "mqlite, SQLite", "mqlite, PostgreSQL"
     return [
         {
+            "Broker against JetStream, with flushes": compare(
+                "With flushes", broker, "JetStream", FLUSHED_MESSAGE_ROWS
+            ),
             "Broker against JetStream": compare(messages, broker, "JetStream", MESSAGE_ROWS),
             "Broker against RabbitMQ": compare(messages, broker, "RabbitMQ", MESSAGE_ROWS),
             "PostgreSQL against pgmq": compare(messages, postgres, "pgmq", MESSAGE_ROWS),
         },
         {
+            "Tasks against huey on Redis, with flushes": compare(
+                "Tasks with flushes", file, "huey, Redis", FLUSHED_TASK_COLUMNS
+            ),
             "Tasks on SQLite against huey on SQLite": compare(
                 tasks, file, "huey, SQLite", TASK_COLUMNS
             ),

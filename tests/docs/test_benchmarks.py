@@ -8,6 +8,8 @@ import pytest
 from . import pages
 
 chart = runpy.run_path(str(pages.ROOT / "tools/benchmark_chart.py"))
+MESSAGES = ["64 senders", "Consuming batches"]
+TASKS = ["Single enqueues", "Draining"]
 
 
 def test_the_chart_is_up_to_date():
@@ -27,10 +29,11 @@ def test_more_messages_and_a_shorter_latency_are_both_wins(tmp_path, monkeypatch
 @pytest.mark.parametrize(
     ("peer", "group", "labels"),
     [
-        ("JetStream", "Broker against JetStream", ["64 senders", "Consuming batches"]),
-        ("RabbitMQ", "Broker against RabbitMQ", ["64 senders", "Consuming batches"]),
-        ("huey", "Tasks on SQLite against huey on Redis", ["Single enqueues", "Draining"]),
-        ("pgqueuer", "Tasks on PostgreSQL against pgqueuer", ["Single enqueues", "Draining"]),
+        ("JetStream", "Broker against JetStream, with flushes", MESSAGES),
+        ("huey", "Tasks against huey on Redis, with flushes", TASKS),
+        ("pgqueuer", "Tasks on PostgreSQL against pgqueuer", TASKS),
+        ("Without flushes: JetStream", "Broker against JetStream", MESSAGES),
+        ("Without flushes: RabbitMQ", "Broker against RabbitMQ", MESSAGES),
     ],
 )
 def test_the_readme_has_the_charts_ratios(peer, group, labels):
