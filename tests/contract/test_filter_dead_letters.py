@@ -103,6 +103,21 @@ def test_repeated_redrives_skip_what_the_same_filter_has_kept(mq: MQ, by_number:
     assert mq.purge("s", chosen, dry_run=True).count == mq.purge("s", chosen).count == 5
 
 
+def test_a_skipped_dead_letter_is_not_taken_for_a_completed_message(
+    mq: MQ, caplog: pytest.LogCaptureFixture
+) -> None:
+    mq.subscribe("t", "s", expr=FAULTY)
+    publish(mq, "500", 600)
+    kept, completed = [each.seq_number for each in mq.peek("s")]
+    one(mq, "s").complete()
+    assert mq.redrive("s", [kept]) == MoveResult(0, filter_errors=1)
+    assert mq.redrive("s", [kept]) == MoveResult(0)
+    assert f"the filter has kept dead letter {kept}" in caplog.text
+    assert "replay" not in caplog.text
+    assert mq.redrive("s", [completed]) == MoveResult(0)
+    assert "mqlite replay s" in caplog.text
+
+
 def test_an_earlier_verdict_does_not_hide_a_handlers_dead_letter(mq: MQ) -> None:
     mq.subscribe("t", "s", expr=FAULTY)
     publish(mq, "5")

@@ -12,6 +12,7 @@ from mqlite.engine.activity import limit_overrides, property_pauses, task_histor
 from mqlite.engine.catalog import Topic, resolve_queue
 from mqlite.engine.jobs import job_selection, job_tracking
 from mqlite.engine.jobs.job_windows import WindowRange
+from mqlite.engine.messages import filter_errors
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.schedules import schedules
 from mqlite.engine.state.jobs import job_properties
@@ -27,6 +28,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.runtime.similar_names import describe_similar, preselect
+from mqlite.types.integers import MAX_INT64
 from mqlite.types.limits import MAX_NAME_BYTES
 
 _MAX_NAMES: Final = 200
@@ -188,10 +190,17 @@ def _check_moved_schedule(name: str, queue: str) -> OperationSteps[_Finding]:
     return None
 
 
-def _check_redrive(name: str, _: str) -> OperationSteps[_Finding]:
+def _check_redrive(name: str, seq: str) -> OperationSteps[_Finding]:
+    """`seq` is one of the messages that the redrive has not moved."""
     queue = yield from resolve_queue(name)
     if queue is None or queue.kind != "subscription":
         return None
+    seqs = [int(seq)] if seq.isdecimal() and len(seq) < len(str(MAX_INT64)) else []
+    if (yield from filter_errors.find_kept(queue, seqs)):
+        problem = (
+            f"the filter has kept dead letter {seq}, so redrives skip it until the filter changes"
+        )
+        return problem, name, ()
     command = shlex.join(["mqlite", "replay", name, "--since", "1h"])
     problem = (
         "a redrive takes only dead letters; to deliver completed messages again, replay them from a"
