@@ -43,6 +43,19 @@ def test_changes_are_attributed_to_the_access_keys_name(caplog):
     ]
 
 
+@pytest.mark.parametrize("action", ["redrive", "purge"])
+def test_a_dry_run_is_not_logged_as_a_change(caplog, action):
+    with mqlite.open(":memory:") as mq:
+        mq.create_queue("q")
+        mq.send("q", "bad")
+        mq.receive("q")[0].reject()
+        caplog.set_level(logging.INFO, "mqlite.operator")
+        for dry_run in True, False:
+            assert getattr(mq, action)("q", dry_run=dry_run).count == 1
+    [line] = [each.message for each in caplog.records if each.name == "mqlite.operator"]
+    assert line.startswith(f'{action.title()} queue="q" count=1 by=')
+
+
 @pytest.mark.costly
 def test_a_read_only_broker_refuses_every_change_even_of_an_administrator():
     routes = [("POST", rpc.path, rpc.safety == READ) for rpc in RPCS] + [
