@@ -8,7 +8,7 @@ import inspect
 import pickle
 import threading
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -251,7 +251,13 @@ def test_an_async_on_error_callback_is_refused() -> None:
         Workers().worker("q", on_error=on_error)
 
 
-@pytest.mark.parametrize("annotation", [Fraction, dict, str, dict[str, int] | None, list[dict]])
+class Point(NamedTuple):
+    x: int
+
+
+@pytest.mark.parametrize(
+    "annotation", [Fraction, Point, dict, str, dict[str, int] | None, list[dict]]
+)
 @pytest.mark.parametrize("options", [{}, {"batch": 10}])
 def test_a_forgotten_type_is_refused_where_it_is_declared(annotation, options) -> None:
     def divide(fraction): ...

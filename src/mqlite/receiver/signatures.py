@@ -334,8 +334,7 @@ def may_be_message(annotation: Any, *, batch: bool = False) -> bool:
     if batch:
         # Accept subclasses of `Sequence`, and also its base classes, such as `Iterable`.
         accepts_list = issubclass(origin, Sequence) or origin in Sequence.__mro__
-        return (
-            accepts_list and origin not in (str, bytes) and all(map(may_be_message, type_arguments))
-        )
+        is_payload = origin in (str, bytes) or hasattr(origin, "_fields")  # a `NamedTuple`
+        return accepts_list and not is_payload and all(map(may_be_message, type_arguments))
     # Accept subclasses of `BaseMessage`, and also its base classes.
     return issubclass(origin, BaseMessage) or origin in BaseMessage.__mro__
