@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import combinations
 
 import pytest
 
@@ -260,6 +261,28 @@ def test_a_replaced_declaration_does_not_get_the_administrators_permissions(
         beat()
     assert schedules(mq) == [("nightly", THREE if is_prepared else TWO, False)]
     assert mq.list_queues()[0].config.lock_duration_ms == (120_000 if is_prepared else 60_000)
+
+
+@pytest.mark.parametrize("way", ["http"])
+def test_a_declaration_that_its_history_has_dropped_gets_no_more_permissions(mq, connect):
+    weak = connect("listen")
+    build(mq, lock_duration=60).prepare()
+    before = mq.list_queues()[0].config
+    names = ("default_ttl_ms", "dlq_max_count", "dlq_max_bytes", "dlq_max_age_ms")
+    values = dict.fromkeys((*names, "max_delivery_count"), 5000) | {"lock_duration_ms": 60_000}
+    declared = Declared("queue", "default", "default", values)
+    report = WorkerReport(id="weak", declaration_digests=[declared.digest])
+    weak.do(StoreDeclarations(declarations=[declared]))
+    weak.do(Heartbeat(worker=report))
+    for part in combinations(values.items(), 3):  # These wait, and fill the history.
+        weak.do(
+            StoreDeclarations(declarations=[Declared("queue", "default", "default", dict(part))])
+        )
+    weak.do(StoreDeclarations(declarations=[declared]))
+    weak.do(Heartbeat(worker=report, stopped=True))
+    build(mq, lock_duration=60).prepare()
+    weak.do(StoreDeclarations(declarations=[declared]))
+    assert mq.list_queues()[0].config == before
 
 
 @pytest.mark.parametrize("way", ["http"])
