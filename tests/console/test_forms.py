@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
+import pytest
 from playwright.sync_api import expect
 
 import mqlite
@@ -121,3 +124,22 @@ def test_an_updated_job_shows_its_new_arguments(tab, mq):
     tab.see("Updated")
     expect(tab.page.get_by_role("main")).to_contain_text("german")
     expect(tab.page.get_by_role("main")).not_to_contain_text("english")
+
+
+@pytest.mark.parametrize(
+    ("mode", "hint", "hour"), [("utc", "In UTC.", 10), ("local", "In your local time.", 15)]
+)
+def test_a_time_is_entered_in_the_zone_that_the_console_shows(tab, mq, mode, hint, hour):
+    session = tab.page.context.new_cdp_session(tab.page)
+    session.send("Emulation.setTimezoneOverride", {"timezoneId": "America/New_York"})
+    tab.page.evaluate("(mode) => localStorage.setItem('mqlite.times', mode)", mode)
+    mq.create_queue("orders")
+    tab.go("#/queues/orders")
+    tab.click("Send")
+    tab.see(hint)
+    tab.fill("Body", "1")
+    tab.fill("Not before", "2090-01-03T10:00")
+    tab.answer("Send")
+    tab.see("Sent as message")
+    [message] = mq.peek("orders")
+    assert message.visible_at_ms == datetime(2090, 1, 3, hour, tzinfo=UTC).timestamp() * 1000

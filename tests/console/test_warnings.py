@@ -265,3 +265,63 @@ def test_a_warning_still_includes_later_arrivals_after_an_error(tab, mq, name):
         confirm_button(tab).click()
         expect(tab.page.get_by_role("alert")).to_contain_text(problem)
     expect(tab.page.locator(".warning")).to_contain_text(re.compile("(by|until) then"))
+
+
+@pytest.mark.parametrize("name", ["delete a queue", "delete matching", "cancel matching"])
+def test_a_first_warning_says_that_it_covers_arrivals_after_the_confirmation(tab, mq, name):
+    case = CASES[name]
+    arrange(mq)
+    tab.go(case.address)
+    open_dialog(tab, mq, [*case.steps, shows(case.warning)])
+    expect(tab.page.locator(".warning")).to_contain_text("after you confirm")
+
+
+@pytest.mark.parametrize(("address", "name"), [("queues", "mail"), ("topics", "news")])
+def test_messages_that_replace_the_counted_ones_need_another_confirmation(tab, mq, address, name):
+    mq.subscribe("news", "mail")
+    mq.send("news", "counted")
+    tab.go(f"#/{address}/{name}")
+    tab.click("Delete")
+    tab.fill(f"Type {name} to confirm", name)
+    mq.receive("mail")[0].complete()
+    mq.send("news", "new")
+    confirm_button(tab).click()
+    tab.see("Nothing was deleted")
+    assert [each.text for each in mq.peek("mail")] == ["new"]
+
+
+def test_an_interrupted_bulk_delete_says_what_is_gone(tab, mq):
+    def fail_second_step(route):
+        body = route.request.post_data_json
+        if body.get("cursor") and not body.get("dry_run"):
+            route.fulfill(status=503, json={"code": "unavailable", "message": "it is down"})
+        else:
+            route.continue_()
+
+    mq.create_queue("orders")
+    mq.send_batch("orders", ["x"] * 600)
+    tab.page.route("**/BulkStep", fail_second_step)
+    tab.go("#/queues/orders?state=active")
+    open_dialog(tab, mq, ["Delete matching", shows("600 messages will be deleted")])
+    tab.fill("Type delete to confirm", "delete")
+    confirm_button(tab).click()
+    tab.see("At least 500 were deleted")
+    mq.send("orders", "new")
+    confirm_button(tab).click()
+    tab.see("Nothing more was deleted: 101 match now, not 100")
+    confirm_button(tab).click()
+    tab.see("601 deleted")
+
+
+def test_closing_the_dialog_during_the_count_saves_nothing(tab, mq):
+    sent, held = warn_of_limit(tab, mq), []
+    tab.page.route("**/Purge", lambda route: held.append(route))
+    with tab.page.expect_request("**/Purge"):
+        tab.answer("Save")
+    tab.page.keyboard.press("Escape")
+    expect(tab.page.get_by_role("dialog")).to_have_count(0)
+    with tab.page.expect_request_finished(lambda request: request.url.endswith("/Purge")):
+        held.pop().continue_()
+    tab.click("Settings")
+    tab.see("Lock duration")
+    assert sent == []

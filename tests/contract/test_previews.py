@@ -38,6 +38,20 @@ def test_a_dry_run_counts_the_dead_letters_that_new_limits_delete(mq, world, set
     assert mq.stats("q").dead_lettered == 4 - count
 
 
+def test_a_dry_run_counts_old_messages_that_have_only_just_failed(mq, world):
+    mq.create_queue("q")
+    mq.send("q", "old")
+    world.later(8 * DAY)
+    mq.send("q", "young")
+    for _ in range(2):
+        one(mq, "q").reject("outage")
+    config = ConfigFields(dlq_max_age_ms=7 * DAY)
+    assert mq.do(Purge(queue="q", config=config, dry_run=True)).count == 1
+    mq.do(UpdateQueue(name="q", config=config))
+    world.later(DAY + HOUR)
+    assert [each.text for each in mq.peek("q")] == ["young"]
+
+
 @pytest.mark.parametrize("name", ["max_delivery_count", "lock_duration_ms"])
 def test_only_create_queue_takes_zero_for_the_default(mq, name):
     mq.do(CreateQueue(name="q", config=ConfigFields(**{name: 0})))

@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
-import { readDuration, readNumber, writeDuration } from "./format.js";
+import { readDuration, readNumber, times, writeDuration } from "./format.js";
 import { redraw, refresh } from "./page.js";
 import { copies, notice, notify } from "./parts.js";
 
@@ -10,6 +10,12 @@ function finite(number, expected) {
   if (!Number.isFinite(number)) throw new Error(`This must be ${expected}.`);
   return number;
 }
+
+/** Names the zone in which the user enters times. It follows the console's switch. */
+export const inputZone = () => (times.mode === "utc" ? "In UTC." : "In your local time.");
+
+/** Returns the epoch milliseconds of a time field's text. */
+export const readTime = (text) => new Date(times.mode === "utc" ? `${text}Z` : text).getTime();
 
 // For each kind of field, how to write a value into its element and read it back. `read` throws on invalid
 // input.
@@ -23,9 +29,9 @@ const KINDS = {
   },
   time: {
     attributes: { type: "datetime-local", step: 1 },
-    write: (ms) => (ms ? new Date(ms - new Date(ms).getTimezoneOffset() * 60000).toISOString().slice(0, 19) : ""),
+    write: (ms) => (ms ? new Date(times.mode === "utc" ? ms : ms - new Date(ms).getTimezoneOffset() * 60000).toISOString().slice(0, 19) : ""),
     // A browser reports a half-filled field as empty.
-    read: ({ value, validity }) => (value || validity.badInput ? finite(new Date(value).getTime(), "a complete date and time, or empty") : 0),
+    read: ({ value, validity }) => (value || validity.badInput ? finite(readTime(value), "a complete date and time, or empty") : 0),
   },
   check: { attributes: { type: "checkbox" }, read: ({ checked }) => checked },
   choice: { read: ({ value }) => value },
@@ -129,7 +135,7 @@ let forms = 0;
  */
 export function form(part, { fields, check, lossOf, request, submit, done, explain, cancel, danger }) {
   part.id ??= `form${++forms}`;
-  const shown = fields.filter(Boolean);
+  const shown = fields.filter(Boolean).map((field) => (field.kind === "time" ? { ...field, hint: `${inputZone()} ${field.hint ?? ""}` } : field));
 
   const blame = (problem) => {
     // The broker's error message names the invalid field.
@@ -151,6 +157,7 @@ export function form(part, { fields, check, lossOf, request, submit, done, expla
       redraw();
       await check?.(values, editedOf(values, shown));
       confirmLoss(await lossOf?.(values, editedOf(values, shown)), shownLoss, values);
+      if (lossOf && !element.isConnected) return; // The user has closed the dialog during the count.
       const built = request(values, editedOf(values, shown));
       const confirmation = await done(built ? await call(built) : {}, values);
       part.busy = false;
