@@ -286,6 +286,16 @@ def test_a_declaration_that_its_history_has_dropped_gets_no_more_permissions(mq,
 
 
 @pytest.mark.parametrize("way", ["http"])
+def test_an_alias_from_a_key_without_manage_removes_no_other_schedule(mq, connect):
+    build(mq, cron=TWO).prepare()
+    build(mq, name="other", queue="theirs", cron=FOUR).prepare()
+    before = schedules(mq)
+    build(connect("listen"), aliases="other", cron=TWO).prepare()
+    build(mq, cron=TWO).prepare()
+    assert (len(before), schedules(mq)) == (2, before)
+
+
+@pytest.mark.parametrize("way", ["http"])
 @pytest.mark.parametrize("permission", ["send", "listen"])
 def test_a_key_that_may_not_store_a_handler_starts_once_it_is_stored(
     mq, connect, caplog, permission
