@@ -15,7 +15,7 @@ import pytest
 import mqlite
 from contract.ways import Blocking, World
 from mqlite import InvalidArgument, NotFound, Workers
-from mqlite.testing import drain, open_memory, work
+from mqlite.testing import open_memory, work
 from support.patience import PATIENCE_S, eventually, start
 
 
@@ -265,8 +265,17 @@ def test_a_forgotten_type_is_refused_where_it_is_declared(annotation, options) -
     divide.__annotations__["fraction"] = annotation
     with pytest.raises(InvalidArgument, match=r"'fraction' gets the message.*pass type="):
         Workers().worker("q", **options)(divide)
-    with open_memory() as mq, pytest.raises(InvalidArgument, match="pass type="):
-        drain(mq, "q", divide, **options)
+
+
+def test_a_receiver_warns_of_a_forgotten_type(caplog) -> None:
+    def handle(order: dict) -> None:
+        receiver.stop()
+
+    with mqlite.open(":memory:") as mq:
+        mq.create_queue("q")
+        mq.send("q", json={})
+        (receiver := mq.receiver("q")).run(handle)
+    assert "'order' gets the message, but is annotated as dict; pass type=" in caplog.text
 
 
 def test_a_decorator_may_decode_for_an_annotated_handler(caplog) -> None:

@@ -28,7 +28,6 @@ from mqlite.receiver.signatures import (
     effective_signature,
     evaluate_annotation,
     is_generator,
-    is_wrapped,
     may_be_message,
     parameters_of,
     resolve_annotation,
@@ -68,9 +67,6 @@ def make_call_preparer(
     """
     if payload_type is None:
         check_message_handler(handler)
-        # A decorator may decode the message itself.
-        if not is_wrapped(handler) and (problem := describe_missing_type(handler)):
-            raise InvalidArgument(problem)
         if check_message is None:
             return _pass_message_list if batch_size else _pass_one_message
     return _make_decoding_preparer(
