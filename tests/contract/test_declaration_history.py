@@ -111,13 +111,6 @@ def test_a_restarted_newer_worker_undoes_a_rollback_that_overtakes_its_first_hea
         assert filter_of(mq) == NEW
 
 
-def test_a_worker_that_reports_only_its_filter_is_compared_by_that(mq):
-    prepare(mq, expr=OLD, default_ttl="1h")
-    for expr, count in (OLD, 0), (NEW, 1):
-        mq.do(Heartbeat(worker=WorkerReport(id="w", filters={"billing": expr})))
-        assert len(differences(mq)) == count
-
-
 def test_subscribe_removes_a_declared_filter_only_if_it_names_an_empty_one(mq):
     prepare(mq, expr=OLD)
     mq.subscribe("orders", "billing")

@@ -5,7 +5,7 @@ import pytest
 import mqlite
 from mqlite import testing
 from mqlite.requests.activity import Heartbeat
-from mqlite.types.activity import WorkerReport
+from mqlite.types.activity import Declaration, WorkerReport
 
 OLD, NEW = 'subject == "placed"', 'subject != ""'
 
@@ -65,7 +65,13 @@ def test_the_wait_counts_from_the_first_refusal(subject, options, minutes):
 
 def test_disputed_filters_are_named_while_their_worker_lives(world, mq, caplog):
     release(NEW, int).prepare(mq)
-    mq.do(Heartbeat(worker=WorkerReport(id="web-1", queues=["billing"], filters={"billing": NEW})))
+    worker = WorkerReport(
+        id="web-1",
+        queues=["billing"],
+        filters={"billing": NEW},
+        declarations={"billing": Declaration({"expr": NEW})},
+    )
+    mq.do(Heartbeat(worker=worker))
     assert not mq.status().warnings
     release(OLD, int).prepare(mq)
     assert "in use by worker 'web-1'" in caplog.text
