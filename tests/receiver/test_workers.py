@@ -7,6 +7,7 @@ import functools
 import inspect
 import pickle
 import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -265,6 +266,21 @@ def test_a_forgotten_type_is_refused_where_it_is_declared(annotation, options) -
     divide.__annotations__["fraction"] = annotation
     with pytest.raises(InvalidArgument, match=r"'fraction' gets the message.*pass type="):
         Workers().worker("q", **options)(divide)
+
+
+@pytest.mark.parametrize("annotation", [Iterator[mqlite.Delivery], set[mqlite.Delivery]])
+def test_a_batch_handler_may_name_another_container_of_messages(annotation) -> None:
+    def handle(messages):
+        seen.extend(each.text for each in messages)
+
+    seen, workers = [], Workers()
+    handle.__annotations__["messages"] = annotation
+    workers.worker("q", batch=10)(handle)
+    with open_memory() as mq:
+        mq.create_queue("q")
+        mq.send_batch("q", ["a", "b"])
+        work(mq, workers)
+    assert seen == ["a", "b"]
 
 
 def test_a_receiver_warns_of_a_forgotten_type(caplog) -> None:

@@ -1,9 +1,9 @@
 """A step refuses a member of an enum that would come back as its value."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 import pydantic
@@ -11,6 +11,8 @@ import pytest
 
 import mqlite
 from mqlite import current_task
+
+T = TypeVar("T")
 
 
 class Risk(Enum):
@@ -50,6 +52,19 @@ class Row(TypedDict):
     details: Any
 
 
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class Converting:
+    risk: Any
+    details: Any = field(default=None, compare=False)
+
+    def __post_init__(self):
+        self.risk = Risk(self.risk)
+
+
 BLOCKED = Risk.BLOCKED
 LOST = [
     (BLOCKED, Any),
@@ -63,8 +78,12 @@ LOST = [
     (Check(BLOCKED, BLOCKED), Check),
     (Pair(BLOCKED, BLOCKED), Pair),
     (Model(risk=BLOCKED, details={"risk": BLOCKED}), Model),
+    (Page(items=[BLOCKED]), Page),
+    (Converting(BLOCKED, BLOCKED), Converting),
 ]
 KEPT = [
+    (Page(items=[Model(risk=BLOCKED)]), Page[Model]),
+    (Converting("blocked"), Converting),
     (BLOCKED, Risk),
     (BLOCKED, Risk | None),
     ({BLOCKED: Decimal(1)}, dict[Risk, Any]),
@@ -99,6 +118,16 @@ def test_a_lost_member_fails_the_job_without_a_retry_or_fallback(app, value, ann
     with pytest.raises(mqlite.InvalidResult, match=r"step 'check' .* annotate .*Risk"):
         deliver.enqueue().result()
     assert calls == ["check"]
+
+
+@pytest.mark.parametrize("annotation", [Literal[BLOCKED], list[Risk | str], "OnlyForTyping"])
+def test_the_error_says_that_an_annotation_cannot_be_used(app, annotation):
+    @app.task
+    def deliver():
+        current_task().step("check", returning(BLOCKED, annotation, []))
+
+    with pytest.raises(mqlite.InvalidResult, match="cannot be decoded to the function's return"):
+        deliver.enqueue().result()
 
 
 @pytest.mark.parametrize(("value", "annotation"), KEPT)

@@ -316,6 +316,13 @@ def return_type_of(handler: Handler) -> Any:
         return Any
 
 
+def has_return_annotation(handler: Handler) -> bool:
+    """Returns whether the handler names a return type, even one that is undefined at run time."""
+    with suppress(TypeError, ValueError):
+        return undecorated_signature(handler).return_annotation not in (Signature.empty, Any, "Any")
+    return False
+
+
 def may_be_message(annotation: Any, *, batch: bool = False) -> bool:
     """Returns whether a parameter with this annotation accepts a message or, with `batch`, a
     list of messages. Returns True if that cannot be determined, as for a protocol."""
@@ -332,6 +339,9 @@ def may_be_message(annotation: Any, *, batch: bool = False) -> bool:
     if getattr(origin, "_is_protocol", False):
         return True
     if batch:
+        items = [get_origin(each) or each for each in type_arguments]
+        if any(isinstance(each, type) and issubclass(each, BaseMessage) for each in items):
+            return True  # The handler expects messages, even if it names another container.
         # Accept subclasses of `Sequence`, and also its base classes, such as `Iterable`.
         accepts_list = issubclass(origin, Sequence) or origin in Sequence.__mro__
         is_payload = origin in (str, bytes) or hasattr(origin, "_fields")  # a `NamedTuple`
