@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from itertools import combinations
+from itertools import combinations, product
 
 import pytest
 
@@ -283,6 +283,21 @@ def test_a_declaration_that_its_history_has_dropped_gets_no_more_permissions(mq,
     build(mq, lock_duration=60).prepare()
     weak.do(StoreDeclarations(declarations=[declared]))
     assert mq.list_queues()[0].config == before
+
+
+@pytest.mark.parametrize("way", ["http"])
+def test_a_rollback_undoes_a_rename_whatever_workers_without_manage_have_started(mq, connect):
+    weak = connect("listen")
+    for number, starts in enumerate(e for count in range(4) for e in product((0, 1), repeat=count)):
+        old, new = f"nightly{number}", f"daily{number}"
+        releases = {"name": old, "cron": TWO}, {"name": new, "aliases": old, "cron": TWO}
+        for release in releases:
+            build(mq, **release).prepare()
+        for index in starts:
+            build(weak, **releases[index]).prepare()
+        assert {old, new} & {name for name, *_ in schedules(mq)} == {new}, starts
+        build(mq, **releases[0]).prepare()
+        assert {old, new} & {name for name, *_ in schedules(mq)} == {old}, starts
 
 
 @pytest.mark.parametrize("way", ["http"])
