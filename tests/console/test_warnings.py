@@ -313,6 +313,41 @@ def test_an_interrupted_bulk_delete_says_what_is_gone(tab, mq):
     tab.see("601 deleted")
 
 
+def test_a_gateways_error_after_a_stored_step_does_not_say_that_nothing_was_deleted(tab, mq):
+    def lose_response(route):
+        if route.request.post_data_json.get("dry_run"):
+            route.continue_()
+        else:
+            route.fetch()
+            route.fulfill(status=504, body="<html>Gateway Timeout</html>")
+
+    mq.create_queue("orders")
+    mq.send_batch("orders", ["x"] * 600)
+    tab.page.route("**/BulkStep", lose_response)
+    tab.go("#/queues/orders?state=active")
+    open_dialog(tab, mq, ["Delete matching", shows("600 messages will be deleted")])
+    tab.fill("Type delete to confirm", "delete")
+    confirm_button(tab).click()
+    tab.see("Some may have been deleted")
+    mq.send("orders", "new")
+    confirm_button(tab).click()
+    tab.see("Nothing more was deleted")
+    assert mq.stats("orders").total == 101
+
+
+def test_a_topic_with_many_subscriptions_is_surveyed_in_parts(tab, mq):
+    for number in range(120):
+        mq.subscribe("orders", f"shop{number:03}")
+    mq.publish("orders", "counted")
+    pending, peaks = set(), []
+    tab.page.on("request", lambda each: (pending.add(each), peaks.append(len(pending))))
+    tab.page.on("response", lambda each: pending.discard(each.request))
+    tab.go("#/topics/orders")
+    tab.page.get_by_role("button", name="Delete", exact=True).first.click()
+    tab.see("120 subscriptions and 120 messages")
+    assert max(peaks) < 100
+
+
 def test_closing_the_dialog_during_the_count_saves_nothing(tab, mq):
     sent, held = warn_of_limit(tab, mq), []
     tab.page.route("**/Purge", lambda route: held.append(route))
