@@ -301,6 +301,18 @@ def test_a_rollback_undoes_a_rename_whatever_workers_without_manage_have_started
 
 
 @pytest.mark.parametrize("way", ["http"])
+def test_a_key_without_manage_cannot_make_a_new_task_look_like_a_rollback(mq, connect):
+    weak, renamed = connect("listen"), {"name": "daily", "aliases": "nightly", "cron": TWO}
+    build(mq, **renamed).prepare()
+    for minute in range(21):
+        build(weak, cron=f"{minute} 5 1 1 *").prepare()
+    for options in {"cron": FOUR}, renamed, {"cron": THREE}:
+        build(weak, **options).prepare()
+    build(mq, cron=FOUR).prepare()
+    assert schedules(mq) == [("daily", TWO, False), ("nightly", FOUR, False)]
+
+
+@pytest.mark.parametrize("way", ["http"])
 def test_an_alias_from_a_key_without_manage_removes_no_other_schedule(mq, connect):
     build(mq, cron=TWO).prepare()
     build(mq, name="other", queue="theirs", cron=FOUR).prepare()
