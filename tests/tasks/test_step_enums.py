@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
-from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 import pydantic
@@ -79,11 +79,14 @@ LOST = [
     (Pair(BLOCKED, BLOCKED), Pair),
     (Model(risk=BLOCKED, details={"risk": BLOCKED}), Model),
     (Page(items=[BLOCKED]), Page),
+    (Check("blocked", BLOCKED), Check),
+    (BLOCKED, Annotated[Any, "risk"]),
     (Converting(BLOCKED, BLOCKED), Converting),
 ]
 KEPT = [
     (Page(items=[Model(risk=BLOCKED)]), Page[Model]),
     (Converting("blocked"), Converting),
+    (Page(items=[Model(risk=BLOCKED, details={"sum": Decimal(1)})]), Page[Model]),
     (BLOCKED, Risk),
     (BLOCKED, Risk | None),
     ({BLOCKED: Decimal(1)}, dict[Risk, Any]),

@@ -318,9 +318,13 @@ def return_type_of(handler: Handler) -> Any:
 
 def has_return_annotation(handler: Handler) -> bool:
     """Returns whether the handler names a return type, even one that is undefined at run time."""
-    with suppress(TypeError, ValueError):
-        return undecorated_signature(handler).return_annotation not in (Signature.empty, Any, "Any")
-    return False
+    annotation = Signature.empty
+    with suppress(
+        Exception
+    ):  # A builtin has no signature, and an annotation can be any expression.
+        annotation = undecorated_signature(handler).return_annotation
+        annotation = evaluate_annotation(handler, annotation, include_extras=False)
+    return annotation not in (Signature.empty, Any)
 
 
 def may_be_message(annotation: Any, *, batch: bool = False) -> bool:
