@@ -97,14 +97,25 @@ def test_only_a_refusal_proves_that_nothing_ran(server, mq, response: bytes):
     assert mq.stats("q").total == 1
 
 
-def test_a_send_without_its_returned_row_has_an_unknown_outcome(server, mq):
-    def without_rows(each: Json) -> Json:
-        return each | {"rows": []} if "rows" in each else each
+def without_rows(whole: bytes) -> bytes:
+    return http(200, body_of(whole, lambda each: each | {"rows": []} if "rows" in each else each))
 
-    replace_response(server, "COMMIT", lambda whole: http(200, body_of(whole, without_rows)))
+
+@pytest.mark.parametrize("earlier_sends", [0, 3])
+def test_a_send_without_its_returned_row_has_an_unknown_outcome(server, mq, earlier_sends: int):
+    for _ in range(earlier_sends):  # A cached queue adds a check of the cache to the request.
+        mq.send("q", "earlier")
+    replace_response(server, "INSERT INTO mqlite_messages", without_rows)
     with pytest.raises(mqlite.OutcomeUnknown):
         mq.send("q", "once")
-    assert mq.stats("q").total == 1
+    assert mq.stats("q").total == earlier_sends + 1
+
+
+def test_a_read_without_its_rows_is_repeated(server, mq):
+    for _ in range(3):
+        mq.send("q", "order")
+    replace_response(server, "'outdated'", without_rows)
+    assert len(mq.peek("q")) == 3
 
 
 def without(field: str) -> Callable[[Json], Json]:

@@ -47,7 +47,7 @@ class LibsqlClock(SystemClock):
         time_result, *results = Stream(server).execute(
             [_SELECT_TIME, *also_execute], deadline, close_stream=True
         )
-        [(server_time,)] = time_result.rows()
+        [server_time] = time_result.only_row()
         # The server read its clock at some point between the request and the response.
         min_ahead_ms, max_ahead_ms = server_time - super().now(), server_time - sent_at
         # Change the estimate only if it lies outside this range. A slow response gives a wide
