@@ -105,9 +105,10 @@ def claim(
         if mode == "receive_and_delete":
             row.delivery_count += 1
             queue.rows.remove(row)
-            row.failures = []
             if row.publication and row.publication.asked["key"]:
                 queue.finished[row.seq] = Finished(row, "completed", world.now, "")
+            else:
+                row.failures = []
             world.taken[row.seq] = row
         else:
             until = world.now + (lease_ms or queue.lock_duration_ms)
