@@ -319,9 +319,8 @@ def return_type_of(handler: Handler) -> Any:
 def has_return_annotation(handler: Handler) -> bool:
     """Returns whether the handler names a return type, even one that is undefined at run time."""
     annotation = Signature.empty
-    with suppress(
-        Exception
-    ):  # A builtin has no signature, and an annotation can be any expression.
+    # A builtin has no signature, and an annotation can be any expression.
+    with suppress(Exception):
         annotation = undecorated_signature(handler).return_annotation
         annotation = evaluate_annotation(handler, annotation, include_extras=False)
     return annotation not in (Signature.empty, Any)
