@@ -290,6 +290,17 @@ def test_messages_that_replace_the_counted_ones_need_another_confirmation(tab, m
     assert [each.text for each in mq.peek("mail")] == ["new"]
 
 
+def delete_600_messages(tab, mq, intercept):
+    """A bulk action needs two steps for that many."""
+    mq.create_queue("orders")
+    mq.send_batch("orders", ["x"] * 600)
+    tab.page.route("**/BulkStep", intercept)
+    tab.go("#/queues/orders?state=active")
+    open_dialog(tab, mq, ["Delete matching", shows("600 messages will be deleted")])
+    tab.fill("Type delete to confirm", "delete")
+    confirm_button(tab).click()
+
+
 def test_an_interrupted_bulk_delete_says_what_is_gone(tab, mq):
     def fail_second_step(route):
         body = route.request.post_data_json
@@ -298,13 +309,7 @@ def test_an_interrupted_bulk_delete_says_what_is_gone(tab, mq):
         else:
             route.continue_()
 
-    mq.create_queue("orders")
-    mq.send_batch("orders", ["x"] * 600)
-    tab.page.route("**/BulkStep", fail_second_step)
-    tab.go("#/queues/orders?state=active")
-    open_dialog(tab, mq, ["Delete matching", shows("600 messages will be deleted")])
-    tab.fill("Type delete to confirm", "delete")
-    confirm_button(tab).click()
+    delete_600_messages(tab, mq, fail_second_step)
     tab.see("At least 500 were deleted")
     mq.send("orders", "new")
     confirm_button(tab).click()
@@ -321,13 +326,7 @@ def test_a_gateways_error_after_a_stored_step_does_not_say_that_nothing_was_dele
             route.fetch()
             route.fulfill(status=504, body="<html>Gateway Timeout</html>")
 
-    mq.create_queue("orders")
-    mq.send_batch("orders", ["x"] * 600)
-    tab.page.route("**/BulkStep", lose_response)
-    tab.go("#/queues/orders?state=active")
-    open_dialog(tab, mq, ["Delete matching", shows("600 messages will be deleted")])
-    tab.fill("Type delete to confirm", "delete")
-    confirm_button(tab).click()
+    delete_600_messages(tab, mq, lose_response)
     tab.see("Some may have been deleted")
     mq.send("orders", "new")
     confirm_button(tab).click()
