@@ -12,6 +12,7 @@ from mqlite.requests.base import Request
 from mqlite.requests.queues import CreateQueue
 from mqlite.requests.receiving import Receive
 from mqlite.requests.sending import Send
+from mqlite.types.controls import LimitSaved
 from mqlite.types.messages import MoveResult, OutMessage
 from mqlite.types.queues import QueueConfig, QueueInfo
 from mqlite.wire import responses
@@ -178,5 +179,17 @@ def test_a_listing_of_a_broker_that_reports_six_fields_can_be_read() -> None:
     )
 
 
+@pytest.mark.parametrize("kind", [responses.Settled, responses.Abandoned])
+def test_a_settlements_response_needs_ok_as_a_field(kind) -> None:
+    with pytest.raises(msgspec.ValidationError, match="missing required field `ok`"):
+        msgspec.json.decode(b'{"status":"ok"}', type=kind)
+
+
+@pytest.mark.parametrize("response", [responses.PropertyPaused(), LimitSaved()])
+def test_the_empty_warning_is_sent_but_not_required(response) -> None:
+    assert msgspec.json.decode(encode(response))["warning"] == ""
+    assert msgspec.json.decode(b"{}", type=type(response)) == response
+
+
 def test_an_encoded_response_is_one_line() -> None:
-    assert encode(responses.Settled()) == b'{"ok":true}\n'
+    assert encode(responses.Settled.from_result(None)) == b'{"ok":true}\n'

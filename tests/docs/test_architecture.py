@@ -23,6 +23,11 @@ def test_every_path_on_the_page_exists(name: str) -> None:
     assert (PACKAGE / name).exists() or (pages.ROOT / name).exists()
 
 
+def test_the_example_of_an_operation_is_the_real_one() -> None:
+    [example] = re.findall(r"```python\n(.*?)```", pages.text(PAGE), re.DOTALL)
+    assert example in (PACKAGE / "engine/messages/send.py").read_text("utf-8")
+
+
 @pytest.mark.costly
 def test_every_use_of_interpreter_internals_is_listed() -> None:
     internal = re.compile(

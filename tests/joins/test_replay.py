@@ -109,7 +109,7 @@ from mqlite.engine.messages import replay_copying
 url, action, chunks = sys.argv[1:]
 replay_copying._CHUNK_ROWS, original, calls = 5, replay_copying.deliver, []
 def deliver_and_die(*arguments):
-    count = yield from original(*arguments)
+    count = original(*arguments)
     calls.append(count)
     if len(calls) == int(chunks):
         os._exit(9)  # inside the chunk's transaction

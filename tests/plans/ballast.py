@@ -13,7 +13,7 @@ from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.messages import receive, send
 from mqlite.engine.migrations import CREATE_LEDGER_TABLES
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import OutMessage

@@ -13,7 +13,7 @@ from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_enqueueing import enqueue
 from mqlite.engine.messages import receive, settle_batch
 from mqlite.engine.migrations import CREATE_LEDGER_TABLES
-from mqlite.engine.steps import operation
+from mqlite.engine.operations import operation
 
 from .ballast import MAX_BYTES, Database
 from .statements import schema

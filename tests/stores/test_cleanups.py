@@ -8,7 +8,7 @@ import pytest
 
 import mqlite
 from mqlite.engine.maintenance.cleanup_records import CLAIM_MS
-from mqlite.engine.steps import MaintenancePass
+from mqlite.engine.operations import MaintenancePass
 from mqlite.stores import cleanups, maintenance
 from mqlite.stores.cleanups import SharedCleanup
 from support import libsql, postgres

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from mqlite.clock import SystemClock
-from mqlite.engine.steps import MaintenancePass
+from mqlite.engine.operations import MaintenancePass
 from mqlite.errors import Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog

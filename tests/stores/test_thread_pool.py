@@ -3,14 +3,14 @@
 import threading
 from time import monotonic
 
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.stores.thread_pool import OperationPool
 from mqlite.stores.tickets import SyncTicket
 from support.patience import PATIENCE_S, eventually
 
 
 def new_ticket(name):
-    return SyncTicket(Operation(name, lambda: iter(())), monotonic() + PATIENCE_S)
+    return SyncTicket(Operation(name, lambda tx: None), monotonic() + PATIENCE_S)
 
 
 def test_all_threads_end_if_the_last_ticket_is_withdrawn_during_the_close():

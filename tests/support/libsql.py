@@ -29,7 +29,7 @@ from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import Any, Protocol
 
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import parse_location
 from support import scratch

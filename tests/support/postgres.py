@@ -15,7 +15,7 @@ import psutil
 import psycopg
 from psycopg.errors import LockNotAvailable
 
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.stores.postgres import translation
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location

@@ -22,8 +22,8 @@ from mqlite.engine.activity import (
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.admin.blocked_groups import BlockedCounts, count_blocked
 from mqlite.engine.admin.space import estimate_dead_letters
+from mqlite.engine.operations import TransactionPlan
 from mqlite.engine.schedules import run_counts
-from mqlite.engine.steps import TransactionPlan
 from mqlite.observation.schema import Bucket, Histogram
 from mqlite.types.activity import (
     HISTOGRAM_BOUNDS_MS,

@@ -10,7 +10,7 @@ from typing import Final
 
 from mqlite.engine.admin import retaining
 from mqlite.engine.messages.views import browse
-from mqlite.engine.steps import TransactionPlan
+from mqlite.engine.operations import TransactionPlan
 from mqlite.requests.bulk import BulkStep
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.types.activity import BulkProgress

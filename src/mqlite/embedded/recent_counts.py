@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.activity import failure_groups, finished_counts, task_counts
-from mqlite.engine.steps import TransactionPlan
+from mqlite.engine.operations import TransactionPlan
 from mqlite.errors import MqliteError
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.activity import FailureGroup

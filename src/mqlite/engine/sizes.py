@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from mqlite.engine.content import encode_properties
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.errors import MessageTooLarge
 from mqlite.types.limits import (
     MAX_FAN_OUT,

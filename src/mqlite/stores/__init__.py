@@ -2,11 +2,11 @@
 
 A *store* manages the connections and transactions of one database. The stores share these terms:
 
-- An *operation*, such as sending a message, is a generator that does no I/O. It yields *steps*,
-  such as SQL statements. A `Driver` executes each step and sends the result back. Each database's
-  subclass of it is a *runner*. Several operations may share a transaction.
-- An *effect* is a step that must wait for the commit. *Publishing* it wakes waiters, records when
-  maintenance is due, or counts an event for the metrics.
+- An *operation*, such as sending a message, is a function that runs its SQL through a `Tx`.
+  `Driver` implements that class, and each database's subclass of it is a *runner*. Several
+  operations may share a transaction.
+- An *effect* is an announcement that must wait for the commit. *Publishing* it wakes waiters,
+  records when maintenance is due, or counts an event for the metrics.
 - A *ticket* holds an operation, a deadline for its start, and a future. It waits in a *backlog*
   until a store's thread runs the operation and *delivers* the *outcome*: a result or an error.
 - A *lease* reserves a message for one receiver for a limited time. A *claim* takes leases, and a

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.maintenance import cleanup_records
-from mqlite.engine.steps import MaintenancePass, Operation
+from mqlite.engine.operations import MaintenancePass, Operation
 from mqlite.errors import Canceled, MqliteError, SchemaMismatch, Unavailable
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Operation, UndoIfLost
+from mqlite.engine.operations import ClaimUndo, Operation
 
 _RECHECK_PAUSES_MS: Final = (1_000, 3_000, 12_000)
 """The pauses after undos that have released nothing. Usually the claim has leased nothing, but the
@@ -33,9 +33,9 @@ class LostClaims:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._undos: dict[UndoIfLost, _NextTry] = {}
+        self._undos: dict[ClaimUndo, _NextTry] = {}
 
-    def add(self, claim: UndoIfLost) -> None:
+    def add(self, claim: ClaimUndo) -> None:
         delay_ms = min(claim.delay_ms, claim.expires_at - self._clock.now())
         self._undos[claim] = _NextTry(self._clock.elapsed() + delay_ms, _RECHECK_PAUSES_MS)
 
@@ -52,7 +52,7 @@ class LostClaims:
             else:
                 self._undos[claim] = _NextTry(self._clock.elapsed() + pauses_ms[0], pauses_ms[1:])
 
-    def _find_due(self) -> list[tuple[UndoIfLost, tuple[int, ...]]]:
+    def _find_due(self) -> list[tuple[ClaimUndo, tuple[int, ...]]]:
         now = self._clock.elapsed()
         return [
             (claim, pauses_ms)

@@ -1,6 +1,6 @@
-"""Executes a plan: a generator for long-running work, which can be stopped between its steps.
+"""Executes a plan: a generator for long-running work, which can be stopped between its actions.
 
-A plan yields three kinds of step: an `Operation` (one transaction), a `Pause`, or a `BlockingCall`.
+A plan yields three kinds of *action*: an `Operation` (one transaction), a `Pause`, or a `BlockingCall`.
 It is sent the result of each.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import BlockingCall, Operation, Pause, TransactionPlan
+from mqlite.engine.operations import BlockingCall, Operation, Pause, TransactionPlan
 from mqlite.errors import Canceled
 from mqlite.runtime.lazy_imports import asyncio
 
@@ -44,18 +44,20 @@ def run_plan(
 ) -> T:
     """Runs the plan and returns its result. An operation's error is thrown into the plan.
 
-    Once `stop` is requested, no further step starts, and `Canceled` is thrown into the plan. The
+    Once `stop` is requested, no further action starts, and `Canceled` is thrown into the plan. The
     plan may catch it and return a partial result; otherwise it propagates.
     """
     plan_run = _PlanRun(plan)
-    while (step := plan_run.next(stop)) is not None:
-        if isinstance(step, Pause):
-            end = clock.elapsed() + step.ms
+    while (action := plan_run.next(stop)) is not None:
+        if isinstance(action, Pause):
+            end = clock.elapsed() + action.ms
             while (remaining_ms := _time_left(clock, end, stop)) > 0:
                 clock.wait(clock.now() + remaining_ms, stop.event)
             continue
         try:
-            plan_run.step_result = step.function() if isinstance(step, BlockingCall) else run(step)
+            plan_run.action_result = (
+                action.function() if isinstance(action, BlockingCall) else run(action)
+            )
         except BaseException as error:
             plan_run.error = error
     return plan_run.result
@@ -69,51 +71,51 @@ async def run_plan_async(
 ) -> T:
     """Like `run_plan`, for an asyncio task."""
     plan_run = _PlanRun(plan)
-    while (step := plan_run.next(stop)) is not None:
-        if isinstance(step, Pause):
-            end = clock.elapsed() + step.ms
+    while (action := plan_run.next(stop)) is not None:
+        if isinstance(action, Pause):
+            end = clock.elapsed() + action.ms
             while (remaining_ms := _time_left(clock, end, stop)) > 0:
                 await clock.wait_async(clock.now() + remaining_ms, stop.event)
             continue
         try:
-            if isinstance(step, BlockingCall):
-                plan_run.step_result = await asyncio.to_thread(step.function)
+            if isinstance(action, BlockingCall):
+                plan_run.action_result = await asyncio.to_thread(action.function)
             else:
-                plan_run.step_result = await run(step)
+                plan_run.action_result = await run(action)
         except BaseException as error:
             plan_run.error = error
     return plan_run.result
 
 
 class _PlanRun(Generic[T]):
-    """A running plan, with the result or error of its last step."""
+    """A running plan, with the result or error of its last action."""
 
     result: T
 
     def __init__(self, plan: TransactionPlan[T]) -> None:
-        self.step_result: Any = None
+        self.action_result: Any = None
         self.error: BaseException | None = None
         self._plan = plan
 
     def next(self, stop: StopRequest[Any]) -> Operation[Any] | Pause | BlockingCall[Any] | None:
-        """Returns the next step, or None with `result` set when the plan has ended."""
+        """Returns the next action, or None with `result` set when the plan has ended."""
         try:
             while True:
-                step = self._advance()
+                action = self._advance()
                 if not stop.requested:
-                    return step
-                # Skip the step. The next iteration throws this error into the plan.
+                    return action
+                # Skip the action. The next iteration throws this error into the plan.
                 self.error = Canceled("stopped before it was done")
         except StopIteration as end:
             self.result = end.value
             return None
 
     def _advance(self) -> Operation[Any] | Pause | BlockingCall[Any]:
-        """Resumes the plan with the outcome of its last step, and returns the step that it
+        """Resumes the plan with the outcome of its last action, and returns the action that it
         yields."""
-        step_result, self.step_result = self.step_result, None
+        action_result, self.action_result = self.action_result, None
         error, self.error = self.error, None
-        return self._plan.send(step_result) if error is None else self._plan.throw(error)
+        return self._plan.send(action_result) if error is None else self._plan.throw(error)
 
 
 def _time_left(clock: Clock, end: int, stop: StopRequest[Any]) -> int:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.errors import TransactionClosed
 from mqlite.runtime.interrupts import (
     CLEANUP_TIMEOUT_S,

@@ -19,7 +19,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio

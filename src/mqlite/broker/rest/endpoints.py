@@ -29,7 +29,7 @@ from mqlite.engine import catalog
 from mqlite.engine.admin import key_guards
 from mqlite.engine.catalog import Topic, TopicSummary
 from mqlite.engine.ids import RowKind, decode_row_uuid
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
 from mqlite.types.integers import MAX_INT64
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs

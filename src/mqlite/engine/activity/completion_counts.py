@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from mqlite.engine.operations import Row, Statement, bind
 from mqlite.engine.state.receipts import QUEUE_ID_DIGITS_SQL, RECEIPT_LIFETIME_MS
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Row, Statement, bind
 
 MINUTE_MS: Final = 60_000
 

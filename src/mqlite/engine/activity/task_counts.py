@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from mqlite.engine.activity import finished_counts
 from mqlite.engine.activity.task_history import DistinctTaskLimit, RecentTotals, TaskKey
 from mqlite.engine.catalog import all_queues
+from mqlite.engine.operations import TransactionPlan
 from mqlite.engine.state import job_states
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import TransactionPlan
 from mqlite.types.activity import MAX_TASK_CHARS, TaskSample, TaskStats
 from mqlite.types.jobs import JOB_STATES
 

@@ -20,9 +20,9 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
+from mqlite.engine.operations import Row
 from mqlite.engine.state.failure_history import IS_COUNTED_FAILURE_SQL
 from mqlite.engine.state.removal import REASON_APP_REQUESTED, REASON_MAX_DELIVERIES
-from mqlite.engine.steps import Row
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.types.activity import MAX_TASK_CHARS
 

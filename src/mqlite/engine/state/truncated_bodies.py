@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.content import BODY_SQL
+from mqlite.engine.operations import Row
 from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import dialects
-from mqlite.engine.steps import Row
 from mqlite.serialization.secret_values import MARK, TASK_BODY_STARTS
 from mqlite.types.messages import PeekedMessage
 

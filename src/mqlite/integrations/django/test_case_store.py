@@ -15,7 +15,7 @@ from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.database_holder import DatabaseHolder
 from mqlite.embedded.handles import Embedded
 from mqlite.embedded.open_options import validate_options
-from mqlite.engine.steps import MaintenancePass, Operation
+from mqlite.engine.operations import MaintenancePass, Operation
 from mqlite.errors import Unsupported
 from mqlite.stores import factory
 from mqlite.stores.name_cache import NullNameCache

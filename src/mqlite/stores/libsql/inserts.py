@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
+from mqlite.engine.operations import Insert, key_column
 from mqlite.engine.sizes import utf8_length
-from mqlite.engine.steps import Insert, key_column
 from mqlite.errors import MessageTooLarge
 from mqlite.stores.libsql.failures import ResponseLost
 from mqlite.stores.libsql.hrana import Query
@@ -40,26 +40,26 @@ def _check_size(row: Sequence[Any]) -> None:
         )
 
 
-def insert_queries(step: Insert) -> list[Query]:
-    """Returns the statements that insert `step.rows`, several rows in each. Raises
+def insert_queries(insert: Insert) -> list[Query]:
+    """Returns the statements that insert `insert.rows`, several rows in each. Raises
     MessageTooLarge."""
-    for row in step.rows:
+    for row in insert.rows:
         _check_size(row)
     row_chunks = [
-        step.rows[start : start + _MAX_INSERT_ROWS]
-        for start in range(0, len(step.rows), _MAX_INSERT_ROWS)
+        insert.rows[start : start + _MAX_INSERT_ROWS]
+        for start in range(0, len(insert.rows), _MAX_INSERT_ROWS)
     ]
     return [
-        Query(_insert_sql(step.into.text, step.values, len(rows)), [*chain.from_iterable(rows)])
+        Query(_insert_sql(insert.into.text, insert.values, len(rows)), [*chain.from_iterable(rows)])
         for rows in row_chunks
     ]
 
 
-def inserted_keys(step: Insert, results: Sequence[QueryResult]) -> list[int]:
+def inserted_keys(insert: Insert, results: Sequence[QueryResult]) -> list[int]:
     """Returns the primary keys of the inserted rows, in the order of insertion. RETURNING may list
     the keys in any order. The server assigns them in ascending order, so they only need sorting."""
     keys = sorted(key for result in results for (key,) in result.rows())
-    if len(keys) != len(step.rows):
+    if len(keys) != len(insert.rows):
         raise ResponseLost("invalid libSQL response: it lacks the inserted rows")
     return keys
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.effects import Effect, WakeWaiters
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.stores.libsql.hrana import Query
 
 MAX_KEPT_SIGNALS: Final = 256

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from mqlite.engine.operations import ClaimOutline
 from mqlite.engine.state import fifo
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import MayFindWork
 from mqlite.stores.libsql.hrana import Query
 
 _ANY_WORK: Final = Sql.no_lock(f"""
@@ -38,20 +38,20 @@ class NoWork(Exception):
     """The claim would find nothing, and the server has rolled back its transaction."""
 
 
-def work_check_queries(step: MayFindWork) -> list[Query]:
+def work_check_queries(claim: ClaimOutline) -> list[Query]:
     """Returns the queries that raise NoWork.
 
     A deliberate failure has the same error code as a real one, such as a missing table. So the first
     query evaluates the same expression without failing on purpose, and gets any real error.
     """
-    keys = step.attempt_keys or (None,)
+    keys = claim.attempt_keys or (None,)
     params = _ANY_WORK.bind(
-        queue_id=step.queue_id,
+        queue_id=claim.queue_id,
         attempt_key=keys[0],
         old_attempt_key=keys[-1],
-        only_replays=step.only_replays,
-        now=step.now,
-        expired_by=step.now if step.is_expiry_due else 0,
+        only_replays=claim.only_replays,
+        now=claim.now,
+        expired_by=claim.now if claim.is_expiry_due else 0,
     )
     return [
         Query(_SELECT_ANY_WORK, params),

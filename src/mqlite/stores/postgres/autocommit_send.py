@@ -13,15 +13,15 @@ from typing import Any, Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import insertion
+from mqlite.engine.operations import Operation, SingleMessage
 from mqlite.engine.state import control_sql
-from mqlite.engine.steps import InsertSingleMessage, Operation
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
 _MESSAGE_COLUMN_LIST: Final = (
     f"{insertion.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
 )
 _MESSAGE_COLUMNS: Final = _MESSAGE_COLUMN_LIST.split(", ")
-"""The columns whose values are in `InsertSingleMessage.row`, in that order."""
+"""The columns whose values are in `SingleMessage.row`, in that order."""
 _LEADING_PARAMETERS: Final = [
     "catalog_version",
     "job_id",
@@ -56,14 +56,14 @@ def may_be_single_insert(operation: Operation[Any]) -> bool:
 
 
 def build_parameters(
-    step: InsertSingleMessage, catalog_version: int, queue_name: str
+    message: SingleMessage, catalog_version: int, queue_name: str
 ) -> tuple[Any, ...]:
     """Returns the parameters for the statement of `build_sql`. `catalog_version` is the version at
     which the queue was cached."""
-    job_values = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
-    job_flags = step.job_expire_running, step.job_keep_arguments
-    parameters = catalog_version, *job_values, *job_flags, queue_name, *step.row
-    return (*parameters, step.job_properties) if step.job_properties else parameters
+    job_values = message.job_id, message.job_subject, message.job_retain_ms, message.job_call_id
+    job_flags = message.job_expire_running, message.job_keep_arguments
+    parameters = catalog_version, *job_values, *job_flags, queue_name, *message.row
+    return (*parameters, message.job_properties) if message.job_properties else parameters
 
 
 def _sql_type(parameter_name: str) -> str:

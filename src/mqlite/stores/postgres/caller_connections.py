@@ -18,7 +18,7 @@ from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg.rows import tuple_row
 from psycopg.sql import Literal
 
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.stores.postgres.connections import ADAPTERS

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.postgres.catalog_version import (
     INCREMENT_VERSION,

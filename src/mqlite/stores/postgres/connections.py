@@ -22,7 +22,7 @@ from psycopg import IsolationLevel, RawCursor
 from psycopg.adapt import AdaptersMap, Dumper, Loader
 from psycopg.types.numeric import Int8Dumper
 
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.private_frames import hides_locals

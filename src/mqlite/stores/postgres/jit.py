@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import psycopg
 
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.stores.postgres.connections import Connection
 
 OFF_IN_TRANSACTION: Final = "set_config('jit', 'off', true)"

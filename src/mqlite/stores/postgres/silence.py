@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.postgres.failures import mark_connection_lost
 from mqlite.stores.postgres.host_history import Address, HostHistory

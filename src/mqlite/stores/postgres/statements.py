@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
 
+from mqlite.engine.operations import ExecuteMany, key_column
 from mqlite.engine.statements import LockKeySpec, LockMode, Sql, split_insert
-from mqlite.engine.steps import ExecuteMany, key_column
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.stores.postgres import columns, translation
 from mqlite.stores.postgres.locking import key_locks
@@ -127,15 +127,15 @@ def add_inserts(
 ) -> str:
     """Returns an INSERT that also runs `inserts`, and appends their values to `parameters`."""
     tables = []
-    for number, step in enumerate(inserts):
-        parts = split_insert(step.sql.text)
-        types, values = columns.Columns.from_rows(step.rows)
+    for number, write in enumerate(inserts):
+        parts = split_insert(write.sql.text)
+        types, values = columns.Columns.from_rows(write.rows)
         insert = columns.build_insert_sql(
             parts.before_values,
             parts.placeholders,
             types,
             preceding_parameter_count=len(parameters),
-            is_single_row=len(step.rows) == 1,
+            is_single_row=len(write.rows) == 1,
         )
         tables.append(f"insert_{number} AS ({qualify_tables(schema, insert)})")
         parameters += values

@@ -16,8 +16,8 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from mqlite.engine.effects import Effect
+from mqlite.engine.operations import Operation
 from mqlite.engine.state import follow_up_runner
-from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.locks import new_lock

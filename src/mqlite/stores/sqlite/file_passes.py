@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.engine.steps import MaintenancePass
+from mqlite.engine.operations import MaintenancePass
 from mqlite.stores.sqlite.maintenance.checkpoint_schedule import CheckpointSchedule
 from mqlite.stores.sqlite.maintenance.disk_space import DiskSpaceManager
 from mqlite.stores.sqlite.maintenance.free_pages import FreePages

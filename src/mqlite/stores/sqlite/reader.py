@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Final, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Operation, Row, Statement
+from mqlite.engine.operations import Operation, Row, Statement
 from mqlite.errors import Closed, Unavailable
 from mqlite.runtime.executors import ExitSafeExecutor
 from mqlite.runtime.interrupts import try_acquire
@@ -48,11 +48,11 @@ class _SnapshotRunner(SqliteRunner):
         self._snapshot_began_at = monotonic()
         self.execute("BEGIN")
 
-    def _execute_statement(self, step: Statement) -> list[Row]:
+    def _execute_statement(self, statement: Statement) -> list[Row]:
         if monotonic() - self._snapshot_began_at >= MAX_SNAPSHOT_AGE_S:
             self._cursor.connection.rollback()
             self.begin()
-        return super()._execute_statement(step)
+        return super()._execute_statement(statement)
 
 
 class Reader:

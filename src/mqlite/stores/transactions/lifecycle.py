@@ -15,7 +15,7 @@ from time import perf_counter
 from typing import Any, Final, Self, TypeVar
 
 from mqlite.engine.effects import Effect
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.errors import InTransaction, MqliteError, TransactionClosed, WrongProcess
 from mqlite.observation.storage import StorageMeter
 from mqlite.runtime import forks

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.engine import doctor
-from mqlite.engine.steps import Row
+from mqlite.engine.operations import Row
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.admin.integrity_check import open_interruptible
 from mqlite.stores.sqlite.file.disk_usage import file_size_or_zero

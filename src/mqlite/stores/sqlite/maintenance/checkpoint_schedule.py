@@ -12,7 +12,7 @@ moment only after it has itself committed more than leases and heartbeats.
 
 from __future__ import annotations
 
-from mqlite.engine.steps import TransactionPlan
+from mqlite.engine.operations import TransactionPlan
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.processes.shared_memory import CHECKPOINT_COUNT, SharedMemoryState
 from mqlite.stores.sqlite.write.wal_tracker import WalTracker

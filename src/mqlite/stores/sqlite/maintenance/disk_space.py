@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from time import monotonic, sleep
 
-from mqlite.engine.steps import TransactionPlan
+from mqlite.engine.operations import TransactionPlan
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
 from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, DiskReserve

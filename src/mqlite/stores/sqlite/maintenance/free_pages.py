@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager
 from time import monotonic
 from typing import Final
 
-from mqlite.engine.steps import Pause, TransactionPlan
+from mqlite.engine.operations import Pause, TransactionPlan
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.connection import read_pragma
 from mqlite.stores.sqlite.failures import (

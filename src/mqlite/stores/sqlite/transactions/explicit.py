@@ -15,7 +15,7 @@ from time import perf_counter
 from typing import Final, TypeVar
 
 from mqlite.engine.effects import Effect
-from mqlite.engine.steps import Operation, TransactionPlan
+from mqlite.engine.operations import Operation, TransactionPlan
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.lock_handles import TransactionLockHandle
 from mqlite.stores.sqlite.connection import set_ignore_check_constraints

@@ -61,7 +61,7 @@ JOB_COLUMNS: Final = (
     "job_keep_arguments",
 )
 job_values: Final = attrgetter(*JOB_COLUMNS)
-"""Takes an `InsertSingleMessage`, and returns the parameters for its job."""
+"""Takes an `SingleMessage`, and returns the parameters for its job."""
 
 _CREATE_RESULT_TABLE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head"
@@ -111,7 +111,7 @@ def insert_through_trigger(
     """Returns the statements that a connection must run once, and the INSERT that then sends one
     message. Each kind of message has its own trigger, so that it pays only for what it writes.
 
-    The parameters are `InsertSingleMessage.row`, the FIFO group or 0, and the catalog version.
+    The parameters are `SingleMessage.row`, the FIFO group or 0, and the catalog version.
     `job_values` and the job's properties follow, if there are any. With `unless_paused`, the INSERT
     writes nothing if the job's task or one of its properties is paused.
     """

@@ -7,96 +7,58 @@ An `Operation` is one transaction, written as a function that takes a `Tx`:
 The function uses no driver, thread or clock of its own, so the same code serves every store. It can
 also emit *effects*: announcements, such as `MessagesReady`, that the store publishes after the commit.
 
+Any call of the `Tx` can raise the store's error, its request to restart the operation, or an
+interrupt. Only the store knows what then remains of the transaction, so an operation must let these
+exceptions pass. `tests/test_operations.py` lists the errors that it may catch around such a call.
+
 Work that needs several transactions is a `TransactionPlan`: a generator that yields operations.
 """
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Hashable, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from functools import wraps
 from itertools import chain, islice, starmap
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Concatenate,
-    Final,
-    Generic,
-    NamedTuple,
-    ParamSpec,
-    TypeVar,
-    overload,
-)
+from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
-from mqlite.engine.effects import (
-    Effect,
-)
+from mqlite.engine.catalog_entries import Queue, Topic
+from mqlite.engine.effects import Effect
 from mqlite.engine.statements import Sql, SqlValue
-
-if TYPE_CHECKING:
-    from mqlite.engine.catalog import Queue, Topic
 
 T = TypeVar("T")
 P = ParamSpec("P")
 Row = tuple[Any, ...]
 
 
-class _Step(msgspec.Struct, frozen=True, gc=False):
-    """The base of all steps. Steps are msgspec structs, because every operation creates several
-    steps, and a struct is four times faster to create than a named tuple."""
+class _Value(msgspec.Struct, frozen=True, gc=False):
+    """Every operation creates several of these values, and a struct is four times faster to create
+    than a named tuple."""
 
 
-class Statement(_Step, frozen=True):
-    """Runs one SQL statement. The result is its rows, as `list[Row]`."""
+class Statement(_Value, frozen=True):
+    """An SQL statement with its parameters, for `Tx.do` or `Tx.query_all`."""
 
     sql: Sql
     params: Sequence[Any] = ()
 
 
 def bind(sql: Sql, /, **values: SqlValue) -> Statement:
-    """Returns the step for a statement with named parameters."""
+    """Builds a statement that has named parameters."""
     return Statement(sql, sql.order_values(values))
 
 
-class ExecuteMany(_Step, frozen=True):
-    """Runs one SQL statement once for each row of parameters. The result is None.
-
-    A store may send it later, together with the next statement. So its rows must not change.
-    """
+class ExecuteMany(_Value, frozen=True):
+    """The arguments of `Tx.write_many`, for a write that one function builds and another runs."""
 
     sql: Sql
     rows: Sequence[Sequence[Any]]
 
 
-class ExecuteAndCount(_Step, frozen=True):
-    """Runs one SQL statement that changes rows. The result is the number of changed rows.
-
-    A `Statement` with RETURNING could count the rows too, but is much slower on SQLite.
-    """
-
-    sql: Sql
-    params: Sequence[Any]
-
-
-class DeleteWithReceipts(_Step, frozen=True):
-    """Deletes messages, and writes a receipt for each. The result is the number of deleted
-    messages.
-
-    The store may commit right after this step. So use this step only if no later write has to be in
-    the same transaction as the deletion.
-    """
-
-    delete: Statement
-    insert_receipts: Statement
-    """It runs first."""
-
-
-class Insert(_Step, frozen=True):
-    """Inserts rows into a table with an ascending integer key. The result is the new keys, in
-    order."""
+class Insert(_Value, frozen=True):
+    """New rows for a table with an ascending integer key."""
 
     into: Sql
     """The statement up to and including VALUES."""
@@ -109,34 +71,8 @@ MAX_ROWS_PER_INSERT: Final = 64
 """An `Insert` of up to this many rows is a single statement on every store."""
 
 
-class CombinedInsert(_Step, frozen=True):
-    """Runs an `Insert` and related statements in one round trip. The result is the new keys, and the
-    rows of each statement in `then`. It requires `SupportsCombinedWrites`."""
-
-    insert: Insert
-    along_with: Sequence[ExecuteMany]
-    """Plain inserts into other tables, which become part of the same statement."""
-    then: tuple[Statement, ...]
-
-
-class CompleteMessages(_Step, frozen=True):
-    """Completes messages without jobs, with all that follows from that, in one round trip. The result
-    is their number. It requires `SupportsCombinedWrites`, and may commit as `DeleteWithReceipts` does."""
-
-    queue_id: int
-    count: int
-    delete_simple: DeleteWithReceipts
-    """The cheaper step for simple messages. Its parameters name all the leases."""
-    may_be_simple: bool
-
-
-class InsertSingleMessage(_Step, frozen=True):
-    """Inserts one message with a single statement. The result is the message's sequence number.
-
-    A single statement is atomic, so the store needs no explicit transaction for this step. The step
-    must be the operation's last step. The operation must first yield `RunsWithoutWriteLock`, and
-    may use this step only if the result is true.
-    """
+class SingleMessage(_Value, frozen=True):
+    """A message, and perhaps its job, that one statement can insert."""
 
     row: Row
     """The message's column values, for the placeholders in `insertion.UNGROUPED_PLACEHOLDERS`."""
@@ -163,9 +99,8 @@ def key_column(into: str) -> str:
     return "seq" if "INTO mqlite_messages" in into else "id"
 
 
-class UndoIfLost(_Step, frozen=True):
-    """Says how to undo this try of a claim, if its connection is lost. The try may then have
-    committed, but its result reaches no caller. Only the stores on a server use this step."""
+class ClaimUndo(_Value, frozen=True):
+    """Says how to undo one try of a claim."""
 
     build_undo: Callable[[], Operation[int]]
     """Builds an operation that returns how many messages it has released. It must be harmless if
@@ -176,10 +111,8 @@ class UndoIfLost(_Step, frozen=True):
     """How long the store waits before the undo, at most until `expires_at`."""
 
 
-class MayFindWork(_Step, frozen=True):
-    """Describes a claim before its first statement, so that a store with slow round trips can cut an
-    empty claim short. Such a store may restart the operation, which must have written nothing. The
-    result is False if the claim would find nothing."""
+class ClaimOutline(_Value, frozen=True):
+    """What a claim is about to look for."""
 
     queue_id: int
     now: int
@@ -191,28 +124,19 @@ class MayFindWork(_Step, frozen=True):
     """A query that will probably follow the first statement. The store may send the two together."""
 
 
-class FinalStatement(_Step, frozen=True):
-    """Wraps the operation's last statement, so that the store can save work in two ways:
+class Tx(ABC):
+    """The transaction in which an operation runs. `stores/driver.py` implements it.
+
+    Pass `final=True` with the operation's last statement, so that the store can save work:
 
     - A store that talks to a server can send the statement and the commit in one round trip.
     - When several operations share a transaction, each normally gets a savepoint, so that it can be
-      rolled back alone. An operation whose only write is this statement needs no savepoint, because
-      a failed statement changes nothing.
+      rolled back alone. An operation whose only write is its final statement needs no savepoint,
+      because a failed statement changes nothing.
 
-    If the statement changes any row, the operation may yield only effects afterwards. If the
-    statement changes no row, the operation may yield more steps, but they might run in a new
-    transaction.
+    If a final statement changes any row, the operation may only emit effects afterwards. Otherwise
+    it may run more statements, but they might run in a new transaction.
     """
-
-    step: Statement | tuple[Statement, Statement] | ExecuteMany | Insert
-    """A pair is a write, and a query for the rows that it has changed."""
-    needs_only_lock_timeout: bool = False
-    """Whether the statement needs a transaction only to limit its wait for a row or table. It must
-    not depend on the catalog, take an advisory lock, or use the jobs table."""
-
-
-class Tx(ABC):
-    """The transaction in which an operation runs. `stores/driver.py` implements it."""
 
     can_combine_writes = False
     """Whether one statement can write to several tables, as it can on PostgreSQL.
@@ -230,8 +154,6 @@ class Tx(ABC):
     The application may keep it open for a long time, so the operation must not lock rows that other
     writers need. It postpones such a write until after the commit, as a *follow-up*.
     """
-    has_manual_clock = False
-    """Whether a test controls the time, so that a pause may never end by itself."""
     get_due_time: Callable[[str], int]
     """Returns from memory when a kind of background work can first be due, or 0 if that is unknown."""
     has_disk_space: Callable[[int], bool]
@@ -250,46 +172,23 @@ class Tx(ABC):
     require_flush: Callable[[], None]
     """Makes the commit reach the drive, although `Operation.may_be_lost` is set. The call must
     precede the writes that it protects. The store may restart the operation."""
-    monotonic = staticmethod(time.monotonic)
-    """Returns seconds for measuring how long the operation takes, even with a test's clock."""
 
+    @property
     @abstractmethod
-    def emit(self, *effects: Effect) -> None:
-        """Announces effects, which the store publishes after the commit."""
+    def has_manual_clock(self) -> bool:
+        """Whether a test controls the time, so that a pause may never end by itself."""
 
     @abstractmethod
     def now(self) -> int:
         """Returns the store's time, in epoch milliseconds."""
 
     @abstractmethod
-    def query(self, sql: Sql, params: Sequence[Any] = ()) -> list[Row]:
-        """Runs one statement, and returns its rows."""
+    def monotonic(self) -> float:
+        """Returns seconds for measuring how long the operation takes, even with a test's clock."""
 
     @abstractmethod
-    def write_many(self, sql: Sql, rows: Sequence[Sequence[Any]]) -> None:
-        """Runs a statement once for each row of parameters; see `ExecuteMany`."""
-
-    @overload
-    def do(self, step: Statement) -> list[Row]: ...
-    @overload
-    def do(self, step: tuple[Statement, ...]) -> list[list[Row]]: ...
-    @overload
-    def do(self, step: ExecuteMany) -> None: ...
-    @overload
-    def do(self, step: Insert) -> list[int]: ...
-    @overload
-    def do(self, step: CombinedInsert) -> tuple[list[int], list[list[Row]]]: ...
-    @overload
-    def do(
-        self, step: ExecuteAndCount | DeleteWithReceipts | CompleteMessages | InsertSingleMessage
-    ) -> int: ...
-    @overload
-    def do(self, step: FinalStatement) -> Any: ...
-    @abstractmethod
-    def do(self, step: Any) -> Any:
-        """Runs SQL that was built in advance. The statements of a tuple run in order, and a store
-        that talks to a server sends them together. The advisory locks of consecutive statements
-        are all taken before the first of them."""
+    def emit(self, *effects: Effect) -> None:
+        """Announces effects, which the store publishes after the commit."""
 
     @abstractmethod
     def resolve_name(self, name: str, expects_topic: bool = False) -> Queue | Topic | None:
@@ -299,29 +198,30 @@ class Tx(ABC):
     def get_queue(self, queue_id: int) -> Queue | None:
         """Returns None if the queue was deleted."""
 
-    @abstractmethod
-    def mark_safe_to_retry(self, period_s: float = float("inf")) -> None:
-        """Declares that running the operation twice is harmless. If the connection breaks during
-        the commit, the store may then retry it, up to `period_s` after its start."""
+    # Running SQL.
 
     @abstractmethod
-    def without_early_commit(self, operation: Operation[T], now: int | None = None) -> T:
-        """Runs another operation, but keeps the transaction open after its `FinalStatement`. With
-        `now`, that operation gets this time."""
-
-    @abstractmethod
-    def withhold_effects(self, operation: Operation[T]) -> tuple[T, list[Effect]]:
-        """Like `without_early_commit`, but also returns the effects instead of publishing them."""
-
-    def undo_after_loss(self, undo: UndoIfLost) -> None:
-        """Only the stores on a server keep `undo`."""
-        return None
-
-    def may_find_work(self, claim: MayFindWork) -> bool:
-        return True
+    def query(self, sql: Sql, params: Sequence[Any] = (), *, final: bool = False) -> list[Row]:
+        """Runs one statement, which may write, and returns its rows."""
 
     def query_named(self, sql: Sql, /, **values: SqlValue) -> list[Row]:
+        """Like `query`, for a statement with named parameters."""
         return self.query(sql, sql.order_values(values))
+
+    @abstractmethod
+    def do(
+        self,
+        statement: Statement | ExecuteMany,
+        *,
+        final: bool = False,
+        needs_only_lock_timeout: bool = False,
+    ) -> list[Row]:
+        """Runs a statement that was built in advance. An `ExecuteMany` returns no rows.
+
+        `needs_only_lock_timeout` says that a final statement needs a transaction only to limit its
+        wait for a row or table. It must not depend on the catalog, take an advisory lock, or use
+        the jobs table.
+        """
 
     def fetch(
         self, row_type: Callable[..., T], sql: Sql, /, *values: SqlValue, **named: SqlValue
@@ -338,18 +238,89 @@ class Tx(ABC):
         rows = self.fetch(row_type, sql, *values, **named)
         return rows[0] if rows else None
 
+    @abstractmethod
+    def query_all(self, statements: Iterable[Statement], *, final: bool = False) -> list[list[Row]]:
+        """Runs the statements in order, and returns the rows of each. A store that talks to a server
+        sends them together. The advisory locks of consecutive statements are all taken before the
+        first of them. With `final`, only the first statement may write."""
+
     def fetch_together(self, *parts: Sequence[Statement]) -> list[list[list[Row]]]:
         """Runs all statements in one round trip. Returns for each part the rows of its statements."""
-        statements = tuple(chain(*parts))
-        results = iter(self.do(statements) if statements else ())
+        results = iter(self.query_all(chain(*parts)) if any(parts) else ())
         return [[*islice(results, len(part))] for part in parts]
 
+    @abstractmethod
+    def write_many(self, sql: Sql, rows: Sequence[Sequence[Any]], *, final: bool = False) -> None:
+        """Runs a statement once for each row of parameters. A store may send it later, together
+        with the next statement, so the rows must not change."""
 
-def with_arguments(
-    function: Callable[Concatenate[Tx, P], T], /, *args: P.args, **kwargs: P.kwargs
-) -> Callable[[Tx], T]:
-    """Like `partial`, but leaves the first parameter open."""
-    return lambda tx: function(tx, *args, **kwargs)
+    @abstractmethod
+    def count_changes(self, sql: Sql, params: Sequence[Any]) -> int:
+        """Runs a write, and returns how many rows it has changed. A `query` with RETURNING could
+        count them too, but is much slower on SQLite."""
+
+    @abstractmethod
+    def insert(self, insert: Insert, *, final: bool = False) -> list[int]:
+        """Inserts the rows, and returns their new keys in order."""
+
+    # Shortcuts for sending and completing messages.
+
+    def insert_single_message(self, message: SingleMessage) -> int:
+        """Inserts and commits the message, and returns its sequence number. It requires
+        `is_outside_transaction`, and must be the operation's last call, even after its effects."""
+        raise NotImplementedError
+
+    def insert_combined(
+        self, insert: Insert, along_with: Sequence[ExecuteMany], then: Sequence[Statement]
+    ) -> tuple[list[int], list[list[Row]]]:
+        """Runs `insert` and the plain inserts `along_with` as one statement, and `then` in the same
+        round trip. Returns the new keys, and the rows of each statement in `then`. It requires
+        `can_combine_writes`."""
+        raise NotImplementedError
+
+    def delete_with_receipts(self, delete: Statement, insert_receipts: Statement) -> int:
+        """Writes a receipt for each message, deletes the messages, and returns their number. The
+        store may commit right afterwards, so no later write may need the same transaction."""
+        self.do(insert_receipts)
+        return self.count_changes(delete.sql, delete.params)
+
+    def complete_messages(
+        self, queue_id: int, count: int, delete_simple: Statement, may_be_simple: bool
+    ) -> int:
+        """Completes messages without jobs, with all that follows from that, in one round trip, and
+        returns their number. The parameters of `delete_simple`, the cheaper statement for simple
+        messages, name all `count` leases. It requires `can_combine_writes`, and may commit as
+        `delete_with_receipts` does."""
+        raise NotImplementedError
+
+    # Preparing for a slow or lost connection.
+
+    @abstractmethod
+    def mark_safe_to_retry(self, period_s: float = float("inf")) -> None:
+        """Declares that running the operation twice is harmless. If the connection breaks during
+        the commit, the store may then retry it, up to `period_s` after its start."""
+
+    @abstractmethod
+    def undo_if_lost(self, undo: ClaimUndo) -> None:
+        """Registers the undo of a claim. If the connection to a server is lost, the claim may have
+        committed although its result reaches no caller."""
+
+    def may_find_work(self, claim: ClaimOutline) -> bool:
+        """Returns False if the claim would find nothing. A claim calls this before its first
+        statement, so that a store with slow round trips can cut it short. Such a store may restart
+        the operation, which must have written nothing."""
+        return True
+
+    # Running other operations within this one.
+
+    @abstractmethod
+    def without_early_commit(self, operation: Operation[T], now: int | None = None) -> T:
+        """Runs another operation, but keeps the transaction open after its final statement. With
+        `now`, that operation gets this time."""
+
+    @abstractmethod
+    def withhold_effects(self, operation: Operation[T]) -> tuple[T, list[Effect]]:
+        """Like `without_early_commit`, but also returns the effects instead of publishing them."""
 
 
 class MergeSpec(msgspec.Struct, frozen=True, gc=False):
@@ -369,7 +340,8 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
 
     name: str
     run_in: Callable[[Tx], T]
-    """Does the work. The store calls it once for each try."""
+    """Does the work. The store calls it once for each try. Another operation calls it to do this
+    work within its own transaction."""
     estimated_bytes: int = 0
     """Roughly how many bytes the operation adds to the database. The store limits the total size of
     the operations that are waiting to run."""
@@ -406,7 +378,7 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     may_be_lost: bool = False
     """Whether the operation only takes or renews leases, or reports on running work. A power failure
     ends that work anyway, so at the level NORMAL the commit does not wait for the drive.
-    Only this field and the step `RequireFlush` decide that."""
+    Only this field and `Tx.require_flush` decide that."""
     is_trial: bool = False
     """Whether the operation only checks that an application's transaction can write. It has no
     result, and must leave no lock behind."""

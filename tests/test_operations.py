@@ -1,0 +1,204 @@
+"""An operation is a plain function, and lets the store's errors, restarts and interrupts pass."""
+
+import ast
+import asyncio
+import traceback
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import mqlite
+from mqlite.engine.jobs import cancel_call_enqueueing
+from mqlite.engine.messages import delivery_status
+from mqlite.engine.operations import Operation
+from mqlite.engine.schedules import runs
+from mqlite.stores.driver import Driver
+from support.watching import watched
+
+PACKAGE = Path(mqlite.__file__).parent
+MAY_BE_CAUGHT = {"GroupRequired", "LockLost", "NotFound", "ReadAgain"}
+"""The errors that an operation may catch around a call of its `Tx`, because no store raises them."""
+
+
+def names_in(*nodes):
+    return {each.id for node in nodes for each in ast.walk(node) if isinstance(each, ast.Name)}
+
+
+def find_ways_to_the_store(function):
+    """Returns the local names through which the function can reach a `Tx`: the `Tx` itself, closures
+    and generators that have it, and callbacks, which may have it."""
+    found = {"tx"} | {
+        each.arg
+        for each in ast.walk(function.args)
+        if isinstance(each, ast.arg) and "Callable" in ast.unparse(each)
+    }
+    for node in ast.walk(function):
+        if isinstance(node, ast.FunctionDef) and "tx" in names_in(node):
+            found.add(node.name)
+        elif isinstance(node, ast.Assign | ast.NamedExpr) and "tx" in names_in(node.value):
+            is_lazy = isinstance(node.value, ast.Lambda | ast.GeneratorExp | ast.Name)
+            if is_lazy or ast.unparse(node.value).startswith(("partial(", "map(", "filter(")):
+                found |= names_in(*getattr(node, "targets", None) or [node.target])
+    return found
+
+
+def find_faults(source):
+    """Yields the line and kind of each construct that could hide what a `Tx` raises."""
+    for function in ast.walk(ast.parse(source)):
+        if not isinstance(function, ast.FunctionDef):
+            continue
+        parameters = [each for each in ast.walk(function.args) if isinstance(each, ast.arg)]
+        names = [each.arg for each in parameters if ast.unparse(each).endswith(": Tx")]
+        if not names:
+            continue
+        if names != ["tx"]:
+            yield function.lineno, "a Tx with another name"
+        ways = find_ways_to_the_store(function)
+        for node in ast.walk(function):
+            if isinstance(node, ast.Yield | ast.YieldFrom):
+                yield node.lineno, "a generator"
+            elif isinstance(node, ast.Assign) and ast.unparse(node.value) == "tx":
+                yield node.lineno, "a stored Tx"
+            elif isinstance(node, ast.Try) and ways & names_in(*node.body, *node.finalbody):
+                if node.finalbody:
+                    yield node.lineno, "finally"
+                if not all(each.type and may_be_caught(each.type) for each in node.handlers):
+                    yield node.lineno, "except"
+            elif isinstance(node, ast.With) and ways & names_in(node):
+                for manager in (each.context_expr for each in node.items):
+                    is_suppress = ast.unparse(manager).startswith("suppress(")
+                    if not (is_suppress and may_be_caught(*manager.args)):
+                        yield node.lineno, "with"
+
+
+def may_be_caught(*classes):
+    return names_in(*classes) <= MAY_BE_CAUGHT
+
+
+@pytest.mark.costly
+def test_no_operation_can_hide_what_the_store_raises():
+    sources = {path: path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
+    with_tx = {path: source for path, source in sources.items() if ": Tx" in source}
+    assert len(with_tx) > 150
+    assert [(path, *each) for path in with_tx for each in find_faults(with_tx[path])] == []
+
+
+def test_no_store_raises_an_error_that_an_operation_may_catch():
+    for path in (PACKAGE / "stores").rglob("*.py"):
+        source = path.read_text("utf-8")
+        raising = [each for name in MAY_BE_CAUGHT for each in (f"raise {name}", f"{name}(")]
+        assert [each for each in raising if each in source] == [], path
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ("try: tx.query(A)\nexcept InvalidArgument: pass", ["except"]),
+        ("try: helper(tx)\nexcept (NotFound, MqliteError): pass", ["except"]),
+        ("try: helper(tx)\nexcept: pass", ["except"]),
+        ("try: callback()\nexcept Exception: pass", ["except"]),
+        ("read = lambda: tx.now()\ntry: read()\nexcept Exception: pass", ["except"]),
+        ("def read(): tx.now()\ntry: read()\nexcept Exception: pass", ["except"]),
+        ("rows = (tx.do(each) for each in A)\ntry: [*rows]\nexcept OSError: pass", ["except"]),
+        ("try: parse()\nfinally: tx.query(A)", ["finally"]),
+        ("with suppress(Unavailable): tx.query(A)", ["with"]),
+        ("with cleaning_up(tx): parse()", ["with"]),
+        ("self.transaction = tx", ["a stored Tx"]),
+        ("yield tx.now()", ["a generator"]),
+        ("try: helper(tx)\nexcept (NotFound, LockLost): pass", []),
+        ("rows = tx.query(A)\ntry: parse(rows)\nexcept ValueError: tx.query(B)", []),
+        ("with suppress(NotFound): helper(tx)", []),
+    ],
+)
+def test_each_way_of_hiding_an_error_is_recognized(body, expected):
+    source = "def function(tx: Tx, callback: Callable):\n " + body.replace("\n", "\n ")
+    assert [kind for _, kind in find_faults(source)] == expected
+
+
+@pytest.fixture
+def mq(tmp_path):
+    with mqlite.open(tmp_path / "mq.db", clock=mqlite.ManualClock()) as mq:
+        mq.create_queue("q")
+        yield mq
+
+
+def fail_a_run(mq):
+    schedule = mq.create_schedule("nightly", queue="q", cron="0 0 * * *")
+    return runs.record_failed_run(schedule.id, schedule.next_run_at_ms, "refused")
+
+
+def enqueue_a_cleanup(mq):
+    mq.create_queue("cleanups")
+    flow = mqlite.chain(mqlite.job("q", id="a"), on_cancel=mqlite.job("cleanups"))
+    mq.enqueue_batch(flow)
+    mq.cancel_job("a")
+    mq.update_queue("cleanups", max_delivery_count=3)  # The queue is no longer cached.
+    [(key,)] = mq.core.store.run(
+        Operation("read", lambda tx: tx.query(cancel_call_enqueueing.SELECT_ANY))
+    )
+    return cancel_call_enqueueing.enqueue_cancel_call(key)
+
+
+@pytest.mark.parametrize("prepare", [fail_a_run, enqueue_a_cleanup])
+def test_a_stores_invalid_argument_is_not_taken_for_the_engines(mq, prepare):
+    """PostgreSQL and libSQL raise this error for a value that they cannot store."""
+    operation = prepare(mq)
+
+    def fail_at(number, calls, statements):
+        if next(calls) == number:
+            raise mqlite.InvalidArgument("from the store")
+
+    for number in count():
+        calls = count()
+        with suppress(mqlite.InvalidArgument):
+            mq.core.store.run(watched(operation, partial(fail_at, number, calls)))
+            break
+    # The operation has only succeeded once it had no further call that could fail.
+    assert next(calls) == number > 2
+
+
+def test_a_traceback_shows_the_engine(mq, monkeypatch):
+    def fail(*_):
+        raise ZeroDivisionError
+
+    monkeypatch.setattr(Driver, "emit", fail)
+    with pytest.raises(ZeroDivisionError) as raised:
+        mq.send("q", "x")
+    assert "_send" in [frame.name for frame in traceback.extract_tb(raised.tb)]
+
+
+def test_an_interrupted_operation_leaves_no_fixed_time_behind(mq):
+    def interrupt_before_the_cleanup(tx):
+        inner = Operation("inner", lambda tx: vars(tx).copy())
+        vars(tx).update(tx.without_early_commit(inner, now=1))
+        raise mqlite.Canceled("interrupted")
+
+    with pytest.raises(mqlite.Canceled):
+        mq.core.store.run(Operation("interrupted", interrupt_before_the_cleanup))
+    assert mq.core.store.run(Operation("time", lambda tx: tx.now())) == mq.core.clock.now()
+
+
+def test_a_stop_iteration_reaches_an_async_caller(mq):
+    async def run():
+        await mq.core.store.run_async(Operation("faulty", lambda tx: next(iter(()))))
+
+    with pytest.raises(RuntimeError, match="faulty raised StopIteration"):
+        asyncio.run(run())
+
+
+def test_a_cancel_skips_a_subscription_that_is_deleted_meanwhile(mq, monkeypatch):
+    for name in "ab":
+        mq.subscribe("t", name)
+    mq.publish("t", "x")
+    [message] = mq.peek("a")
+    get_queue = Driver.get_queue
+
+    def get_unless_deleted(tx, queue_id):
+        return queue if (queue := get_queue(tx, queue_id)).name != "a" else None
+
+    monkeypatch.setattr(Driver, "get_queue", get_unless_deleted)
+    statuses = mq.core.store.run(delivery_status.cancel_message("t", message.message_id, ""))
+    assert [each.state == "canceled" for each in statuses] == [False, True]
