@@ -21,6 +21,7 @@ from support.watching import watched
 PACKAGE = Path(mqlite.__file__).parent
 MAY_BE_CAUGHT = {"GroupRequired", "LockLost", "NotFound", "ReadAgain"}
 """The errors that an operation may catch around a call of its `Tx`, because no store raises them."""
+ASSIGNMENTS = ast.Assign | ast.AnnAssign | ast.NamedExpr
 
 
 def names_in(*nodes):
@@ -38,16 +39,25 @@ def find_ways_to_the_store(function):
     for node in ast.walk(function):
         if isinstance(node, ast.FunctionDef) and "tx" in names_in(node):
             found.add(node.name)
-        elif isinstance(node, ast.Assign | ast.NamedExpr) and "tx" in names_in(node.value):
-            is_lazy = isinstance(node.value, ast.Lambda | ast.GeneratorExp | ast.Name)
-            if is_lazy or ast.unparse(node.value).startswith(("partial(", "map(", "filter(")):
-                found |= names_in(*getattr(node, "targets", None) or [node.target])
+        elif isinstance(node, ASSIGNMENTS) and node.value and may_keep_tx(node.value):
+            found |= names_in(*getattr(node, "targets", None) or [node.target])
     return found
+
+
+def may_keep_tx(value):
+    """Whether an expression's value may use the `Tx` later."""
+    if isinstance(value, ast.Call):
+        is_lazy = ast.unparse(value.func) in ("partial", "map", "starmap", "filter")
+    else:
+        is_lazy = isinstance(value, ast.Lambda | ast.GeneratorExp | ast.Name | ast.Attribute)
+    return is_lazy and "tx" in names_in(value)
 
 
 def find_faults(source):
     """Yields the line and kind of each construct that could hide what a `Tx` raises."""
     for function in ast.walk(ast.parse(source)):
+        if isinstance(function, ast.AnnAssign) and "Tx" in ast.unparse(function.annotation).split():
+            yield function.lineno, "a stored Tx"
         if not isinstance(function, ast.FunctionDef):
             continue
         parameters = [each for each in ast.walk(function.args) if isinstance(each, ast.arg)]
@@ -62,10 +72,11 @@ def find_faults(source):
                 yield node.lineno, "a generator"
             elif isinstance(node, ast.Assign) and ast.unparse(node.value) == "tx":
                 yield node.lineno, "a stored Tx"
-            elif isinstance(node, ast.Try) and ways & names_in(*node.body, *node.finalbody):
-                if node.finalbody:
+            elif isinstance(node, ast.Try | ast.TryStar):
+                if node.finalbody and ways & names_in(node):
                     yield node.lineno, "finally"
-                if not all(each.type and may_be_caught(each.type) for each in node.handlers):
+                is_narrow = all(each.type and may_be_caught(each.type) for each in node.handlers)
+                if ways & names_in(*node.body) and not is_narrow:
                     yield node.lineno, "except"
             elif isinstance(node, ast.With) and ways & names_in(node):
                 for manager in (each.context_expr for each in node.items):
@@ -107,6 +118,11 @@ def test_no_store_raises_an_error_that_an_operation_may_catch():
         ("with suppress(Unavailable): tx.query(A)", ["with"]),
         ("with cleaning_up(tx): parse()", ["with"]),
         ("self.transaction = tx", ["a stored Tx"]),
+        ("self.transaction: Tx = tx", ["a stored Tx"]),
+        ("try: parse()\nexcept ValueError: tx.query(A)\nfinally: return 1", ["finally"]),
+        ("try: tx.query(A)\nexcept* Exception: pass", ["except"]),
+        ("query = tx.query\ntry: query(A)\nexcept Exception: pass", ["except"]),
+        ("rows = starmap(tx.query, A)\ntry: [*rows]\nexcept Exception: pass", ["except"]),
         ("yield tx.now()", ["a generator"]),
         ("try: helper(tx)\nexcept (NotFound, LockLost): pass", []),
         ("rows = tx.query(A)\ntry: parse(rows)\nexcept ValueError: tx.query(B)", []),
@@ -189,16 +205,31 @@ def test_a_stop_iteration_reaches_an_async_caller(mq):
         asyncio.run(run())
 
 
+def delete_before_its_lookup(monkeypatch, name):
+    """On PostgreSQL, another transaction can delete a queue between a listing and a lookup."""
+    get_queue = Driver.get_queue
+
+    def get_unless_deleted(tx, queue_id):
+        return queue if (queue := get_queue(tx, queue_id)).name != name else None
+
+    monkeypatch.setattr(Driver, "get_queue", get_unless_deleted)
+
+
+def test_an_erasure_keeps_a_key_although_a_subscription_is_deleted_meanwhile(mq, monkeypatch):
+    mq.create_topic("t", retain="1d")
+    for name in "ab":
+        mq.subscribe("t", name, expr="subject == 'other'")
+    mq.publish("t", "x", idempotency_key="k", properties={"tenant": "acme"})
+    delete_before_its_lookup(monkeypatch, "a")
+    assert mq.erase(properties={"tenant": "acme"}).left == ()
+    assert mq.publish("t", "x", idempotency_key="k", properties={"tenant": "acme"}).duplicate
+
+
 def test_a_cancel_skips_a_subscription_that_is_deleted_meanwhile(mq, monkeypatch):
     for name in "ab":
         mq.subscribe("t", name)
     mq.publish("t", "x")
     [message] = mq.peek("a")
-    get_queue = Driver.get_queue
-
-    def get_unless_deleted(tx, queue_id):
-        return queue if (queue := get_queue(tx, queue_id)).name != "a" else None
-
-    monkeypatch.setattr(Driver, "get_queue", get_unless_deleted)
+    delete_before_its_lookup(monkeypatch, "a")
     statuses = mq.core.store.run(delivery_status.cancel_message("t", message.message_id, ""))
     assert [each.state == "canceled" for each in statuses] == [False, True]

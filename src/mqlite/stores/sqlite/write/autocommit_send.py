@@ -61,7 +61,7 @@ JOB_COLUMNS: Final = (
     "job_keep_arguments",
 )
 job_values: Final = attrgetter(*JOB_COLUMNS)
-"""Takes an `SingleMessage`, and returns the parameters for its job."""
+"""Takes a `SingleMessage`, and returns the parameters for its job."""
 
 _CREATE_RESULT_TABLE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head"
