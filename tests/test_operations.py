@@ -70,6 +70,8 @@ def find_faults(source):
         for node in ast.walk(function):
             if isinstance(node, ast.Yield | ast.YieldFrom):
                 yield node.lineno, "a generator"
+            elif isinstance(node, ast.Call) and ast.unparse(node).endswith(".run()"):
+                yield node.lineno, "a plan, which would not run"
             elif isinstance(node, ast.Assign) and ast.unparse(node.value) == "tx":
                 yield node.lineno, "a stored Tx"
             elif isinstance(node, ast.Try | ast.TryStar):
@@ -123,6 +125,7 @@ def test_no_store_raises_an_error_that_an_operation_may_catch():
         ("try: tx.query(A)\nexcept* Exception: pass", ["except"]),
         ("query = tx.query\ntry: query(A)\nexcept Exception: pass", ["except"]),
         ("rows = starmap(tx.query, A)\ntry: [*rows]\nexcept Exception: pass", ["except"]),
+        ("cancel(A).run()", ["a plan, which would not run"]),
         ("yield tx.now()", ["a generator"]),
         ("try: helper(tx)\nexcept (NotFound, LockLost): pass", []),
         ("rows = tx.query(A)\ntry: parse(rows)\nexcept ValueError: tx.query(B)", []),

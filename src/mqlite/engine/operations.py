@@ -4,8 +4,9 @@ An `Operation` is one transaction, written as a function that takes a `Tx`:
 
     rows = tx.query(sql, (tx.now(),))
 
-The function uses no driver, thread or clock of its own, so the same code serves every store. It can
-also emit *effects*: announcements, such as `MessagesReady`, that the store publishes after the commit.
+The function uses no database library, thread or clock of its own, so the same code serves every
+store. It can also emit *effects*: announcements, such as `MessagesReady`, that the store publishes
+after the commit.
 
 Any call of the `Tx` can raise the store's error, its request to restart the operation, or an
 interrupt. Only the store knows what then remains of the transaction, so an operation must let these
@@ -126,6 +127,9 @@ class ClaimOutline(_Value, frozen=True):
 
 class Tx(ABC):
     """The transaction in which an operation runs. `stores/driver.py` implements it.
+
+    Run SQL with `query`, or with `fetch` to get typed rows. `query_named` takes named parameters, and
+    `do` a statement that `bind` or another function has built.
 
     Pass `final=True` with the operation's last statement, so that the store can save work:
 
@@ -340,11 +344,12 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
 
     name: str
     run_in: Callable[[Tx], T]
-    """Does the work. The store calls it once for each try. Another operation calls it to do this
-    work within its own transaction."""
+    """Does the work. The store calls it once for each try. Another operation may call it too,
+    but a final statement can then commit both; `Tx.without_early_commit` prevents that."""
     estimated_bytes: int = 0
     """Roughly how many bytes the operation adds to the database. The store limits the total size of
-    the operations that are waiting to run."""
+    the operations that are waiting to run. It also takes an operation with a size for a send, if
+    `try_without_write_lock` is set."""
     is_settlement: bool = False
     """Whether the operation is a *settlement*: it reports the outcome of a received message, for
     example by completing the message. The store reserves part of its capacity for settlements, so
