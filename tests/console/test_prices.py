@@ -43,7 +43,9 @@ class Site:
         self.server = python(
             *("uvicorn", "prices.web:api", "--workers=3", "--timeout-graceful-shutdown=1"),
             *(f"--port={self.port}", "--no-access-log"),
-            *("--timeout-keep-alive=600", "--timeout-worker-healthcheck=600"),
+            "--timeout-keep-alive=600",
+            # If a process is killed during its health check, uvicorn ignores SIGTERM for this long.
+            f"--timeout-worker-healthcheck={int(PATIENCE_S / 2)}",
         )
         pids = []
         for _ in range(3):

@@ -15,6 +15,7 @@ from mqlite.broker.task_metrics import read_task_metrics
 from mqlite.embedded.recent_counts import CountCache
 from mqlite.engine.maintenance import sweeps
 from mqlite.engine.maintenance.retention import DeadLetterLimits
+from mqlite.engine.statements import Sql
 from mqlite.stores.postgres import completions
 from mqlite.stores.postgres.notifications import poller
 from mqlite.stores.postgres.statements import render
@@ -105,8 +106,10 @@ class SqliteMeter(Meter):
         insight.writing(mq.core.store).set_progress_handler(self.count, 100)
 
     def count(self):
-        step = sys._getframe(1).f_locals.get("step")  # The caller is the store's runner.
-        self.steps[self.names.get(step.sql.text, "") if hasattr(step, "sql") else ""] += 100
+        # The caller is the store's runner, which has the `Sql` or a statement with it.
+        values = (getattr(each, "sql", each) for each in sys._getframe(1).f_locals.values())
+        text = next((each.text for each in values if isinstance(each, Sql)), "")
+        self.steps[self.names.get(text, "")] += 100
 
     def record(self, call):
         while self.steps:

@@ -54,7 +54,9 @@ def test_a_value_is_read_or_set_in_one_round_trip(mq, count_trips) -> None:
 
 def test_new_plain_jobs_are_not_read_back(mq, monkeypatch) -> None:
     read, find_jobs = [], job_tracking.find_jobs
-    monkeypatch.setattr(job_tracking, "find_jobs", lambda ids: read.extend(ids) or find_jobs(ids))
+    monkeypatch.setattr(
+        job_tracking, "find_jobs", lambda tx, ids: read.extend(ids) or find_jobs(tx, ids)
+    )
     plain = [mqlite.job("q"), mqlite.job("q", delay="1h")]
     assert [job.state for job in mq.enqueue_batch(plain)] == ["queued", "scheduled"]
     assert read == []
