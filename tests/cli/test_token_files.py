@@ -18,36 +18,51 @@ def served(monkeypatch):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_tokens_are_separated_by_commas_or_lines(ok, served, tmp_path, monkeypatch, encoding):
-    (tmp_path / "tokens").write_bytes('one, two\r\n\r\n"three"\r\n'.encode(encoding))
-    (tmp_path / "monitor").write_text("four\n")
+    one, two, three, four = (
+        "sixteen-letters0",
+        "mqk_A-b.c~d+e/f0123",
+        "YSBsb25nIHRva2VuIQ==",
+        "monitor0" * 8,
+    )
+    (tmp_path / "tokens").write_bytes(f'{one}, {two}\r\n\r\n"{three}"\r\n'.encode(encoding))
+    (tmp_path / "monitor").write_text(f"{four}\n")
     (tmp_path / "config.yaml").write_text("http:\n  tokens: off\nsqlite:\n  db_name: unused.db\n")
     monkeypatch.setenv("MQLITE_TOKENS_FILE", str(tmp_path / "tokens"))
     monkeypatch.setenv("MQLITE_MONITOR_TOKENS_FILE", str(tmp_path / "monitor"))
     ok("serve", "--config", str(tmp_path / "config.yaml"))
-    assert (served["tokens"], served["monitor_tokens"]) == (["one", "two", "three"], ["four"])
+    assert (served["tokens"], served["monitor_tokens"]) == ([one, two, three], [four])
+
+
+@pytest.mark.parametrize("variable", ["MQLITE_TOKENS_FILE", "MQLITE_MONITOR_TOKENS_FILE"])
+@pytest.mark.parametrize(
+    "stray",
+    [
+        "null",
+        "[",
+        "OFF",
+        "secret-01234567",
+        "secret-0123456789,billing",
+        "#secret-0123456789",
+        "secret-0123456789 # old",
+        "MQLITE_TOKENS=secret-0123456789",
+        "MQLITE_MONITOR_TOKENS=",
+    ],
+)
+def test_a_stray_word_stops_the_start(cli, served, tmp_path, monkeypatch, variable, stray):
+    (tmp_path / "tokens").write_text(f"secret-9876543210\n\n{stray}\n")
+    monkeypatch.setenv(variable, str(tmp_path / "tokens"))
+    code, _, err = cli("serve")
+    assert (code, served) == (1, {})
+    assert (variable in err, "line 3 " in err, "secret" in err) == (True, True, False)
 
 
 @pytest.mark.parametrize("variable", ["MQLITE_TOKENS", "MQLITE_MONITOR_TOKENS"])
-@pytest.mark.parametrize(
-    "content",
-    [
-        None,
-        b"",
-        b" ,\n",
-        b"off",
-        b"secret\nOFF",
-        b"secret\n#secret2",
-        b"secret # old",
-        b"MQLITE_TOKENS=secret",
-        b"secret\xff",
-        "both",
-    ],
-)
+@pytest.mark.parametrize("content", [None, b"", b" ,\n", b"off", b"secret-0123456789\xff", "both"])
 def test_a_doubtful_file_stops_the_start(cli, served, tmp_path, monkeypatch, variable, content):
     path = tmp_path / "secret"
     if content == "both":
         monkeypatch.setenv(variable, "secret2")
-        content = b"secret"
+        content = b"secret-0123456789"
     if content is not None:
         path.write_bytes(content)
     monkeypatch.setenv(f"{variable}_FILE", str(path))
