@@ -12,6 +12,7 @@ import mqlite
 from contract.filtering import GOLD, REFUSED
 from contract.looks import DAY, HOUR, MINUTE, bodies, counts, one
 from contract.ways import World
+from expr.vectors import MISREAD_BY_GO
 from mqlite import OutMessage
 from mqlite.queue import MQ
 from recordings import read
@@ -176,12 +177,6 @@ def test_filters_are_listed_and_survive(world: World) -> None:
     assert (counts(mq, "a"), counts(mq, "b")) == ({"active": 1}, {})
 
 
-MISREAD_BY_GO = {
-    ("body_json == {}", '{"amount":NaN}'),
-    ("body_json.amount == 9007199254740992", '{"amount":9007199254740993}'),
-}
-
-
 @pytest.mark.parametrize("batch", [True, False])
 def test_publishing_routes_as_the_reference_does(world: World, batch: bool) -> None:
     mq = world.mq
@@ -219,7 +214,7 @@ def test_publishing_routes_as_the_reference_does(world: World, batch: bool) -> N
         mark = marks[json.dumps(vector["message"], sort_keys=True)]
         state = got.get(vector["expr"], {}).get(mark)
         if (vector["expr"], vector["message"].get("body")) in MISREAD_BY_GO:
-            assert (state, vector["matched"]) == (None, True)
+            assert state == (None if vector["matched"] else "active")
             continue
         assert (state in ("active", "scheduled")) == vector["matched"], vector
         assert state != "dead_lettered" or vector.get("error"), vector

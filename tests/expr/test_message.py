@@ -79,10 +79,14 @@ def names(filter: Filter) -> frozenset[str]:
     return filter.program.names
 
 
-@pytest.mark.parametrize(
-    "body",
-    [b"", b"[1]", b"{", b'{"a": 1} x', b'{"a": 1e400}'],
-)
+@pytest.mark.parametrize("number", ["1e999", "1" + "0" * 400])
+def test_a_number_that_is_too_large_is_infinity(number: str) -> None:
+    sample = FilterInput(body=f'{{"a": {number}, "b": -{number}, "c": 1}}'.encode())
+    source = "body_json.a > 1e308 && body_json.b < -1e308 && body_json.c == 1"
+    assert compile_filter(source).matches(sample)
+
+
+@pytest.mark.parametrize("body", [b"", b"[1]", b"{", b'{"a": 1} x'])
 def test_a_body_that_is_no_json_object_reads_as_an_empty_one(body: bytes) -> None:
     sample = FilterInput(body=body)
     assert compile_filter("len(body_json) == 0").matches(sample)

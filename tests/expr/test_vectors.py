@@ -58,9 +58,9 @@ def test_time_vectors_pass() -> None:
 
 def test_message_vectors_pass() -> None:
     found = read("expr_message.jsonl")
-    # Go cannot read NaN, and rounds 2^53 + 1.
-    assert [
-        (vector["message"]["body"], problem)
+    different = {
+        (vector["expr"], vector["message"]["body"])
         for vector in found
-        if (problem := vectors.check_message(vector))
-    ] == [('{"amount":NaN}', "False, not True"), ('{"amount":9007199254740993}', "False, not True")]
+        if vectors.check_message(vector)
+    }
+    assert different == {*vectors.MISREAD_BY_GO}

@@ -18,6 +18,15 @@ from mqlite.expr.values import AnyMap, StringMap, is_array
 ZERO_VALUES: dict[str, Any] = dict(FilterInput().variable_values())
 ZERO_VALUES["visible_at"] = ZERO_VALUES["enqueued_at"] = Time(0)
 
+MISREAD_BY_GO = {
+    ("body_json == {}", '{"amount":NaN}'),
+    ("body_json.amount == nil", '{"amount":1e400}'),
+    ('"amount" in body_json', '{"amount":1e400}'),
+    ("body_json.amount > 100", '{"amount":1e400}'),
+    ("body_json.amount == 9007199254740992", '{"amount":9007199254740993}'),
+}
+"""The filters and bodies with another result, because Go cannot read NaN or 1e400, and rounds 2^53 + 1."""
+
 
 def environment(given: dict[str, Any]) -> dict[str, Any]:
     values = dict(ZERO_VALUES)
