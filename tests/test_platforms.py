@@ -225,7 +225,7 @@ with mqlite.open(":memory:") as mq:
 """
     matched, error, *_ = python(tmp_path, "-c", program).stdout.splitlines()
     assert matched == "True"
-    assert "pip install google-re2" in error
+    assert "mqlite[regex]" in error
 
 
 SYSTEMS = {

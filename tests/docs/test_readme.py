@@ -49,7 +49,7 @@ def record_stderr(folder, python):
 
 @pytest.fixture(params=["wheel", pytest.param("git", marks=pytest.mark.repeat)])
 def python(request, tmp_path, tmp_path_factory):
-    """A new environment with nothing but mqlite and its broker, and the versions that a user gets
+    """A new environment with nothing but mqlite, and the versions that a user gets
     today. From git it is the last commit."""
     if request.param == "wheel":
         source = shared_wheel(tmp_path_factory)
@@ -57,7 +57,7 @@ def python(request, tmp_path, tmp_path_factory):
         source = pages.ROOT.as_uri().replace("file://", "git+file://localhost")
         if not shutil.which("git") or subprocess.call(["git", "ls-remote", source[4:], "HEAD"]):
             pytest.skip("not a git checkout")
-    return install(f"mqlite[broker] @ {source}", tmp_path / "clean")
+    return install(f"mqlite @ {source}", tmp_path / "clean")
 
 
 @pytest.mark.slow
@@ -71,7 +71,7 @@ def test_every_block_runs(python, tmp_path):
         r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
     )
     assert make[1].startswith("make serve")
-    assert "pip install '.[broker]'" in setup[1]
+    assert "pip install . " in setup[1]
     printed = []
     for language, block in [queue, *blocks]:
         if name := re.match(r"# (\w+\.py)\n", block):

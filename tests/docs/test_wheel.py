@@ -63,7 +63,7 @@ def test_the_wheel_has_the_manual_as_it_is_also_if_built_from_the_sdist(tmp_path
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands are for a Unix shell")
 def test_the_steps_without_re2_give_a_broker_and_its_console(tmp_path):
-    section = pages.section("docs/platforms.md", "Alpine and free-threaded Python")
+    section = pages.section("docs/platforms.md", "Installing without a compiler")
     commands = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
     python = Path(install("pip", tmp_path / "clean"))
     environment = ORIGINAL | {"PATH": f"{python.parent}{os.pathsep}{ORIGINAL['PATH']}"}
@@ -84,7 +84,7 @@ def test_the_steps_without_re2_give_a_broker_and_its_console(tmp_path):
                 mq.subscribe("orders", "large", expr="body_json.total > 100")
                 mq.publish("orders", json={"total": 500})
                 assert len(mq.receive("large")) == 1
-                with pytest.raises(mqlite.InvalidArgument, match="pip install google-re2"):
+                with pytest.raises(mqlite.InvalidArgument, match=r"mqlite\[regex]"):
                     mq.subscribe("orders", "new", expr='subject matches "new$"')
         finally:
             broker.terminate()

@@ -95,7 +95,7 @@ def test_until_it_is_installed_a_publish_to_that_topic_is_refused(mq, pattern):
     mq.subscribe("other", "large", expr="body_size > 0")
     with failing_import(NOT_INSTALLED):
         for wait in (True, False):
-            with pytest.raises(mqlite.Unsupported, match="pip install google-re2") as refusal:
+            with pytest.raises(mqlite.Unsupported, match=r"mqlite\[regex]") as refusal:
                 mq.publish("orders", "before", wait=wait, **MESSAGE)
         mq.publish("other", "before")
     assert pattern not in str(refusal.value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, tzinfo
 from functools import cache
 from typing import Final
@@ -37,22 +38,9 @@ def _zone_names_by_lowercase() -> dict[str, str]:
 def load_zone(name: str) -> tzinfo:
     """Loads a time zone by its IANA name. Raises InvalidArgument."""
     if name == "UTC":
-        return UTC  # needs no zone data
+        return UTC
     if _ZONE_NAME.fullmatch(name) and name.split("/")[0].lower() not in _NOT_IANA:
-        try:
+        # An OSError means that the name is a directory, such as "Europe".
+        with suppress(zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
             return zoneinfo.ZoneInfo(name)
-        except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
-            # An OSError means that the name is a directory, such as "Europe".
-            _check_zone_data(name)
     raise InvalidArgument(f"timezone must be an IANA name such as Europe/Berlin, got {name!r}")
-
-
-def _check_zone_data(name: str) -> None:
-    """Raises InvalidArgument if this machine has no time zone data at all."""
-    try:
-        zoneinfo.ZoneInfo("Etc/UTC")
-    except zoneinfo.ZoneInfoNotFoundError:
-        raise InvalidArgument(
-            f"timezone {name!r} is not known, as this machine has no time zone data: install the"
-            " Python package tzdata, or use UTC"
-        ) from None

@@ -61,7 +61,7 @@ class PatternError(ValueError):
 
 
 class Re2NotInstalled(PatternError):
-    """google-re2 has no wheel for Alpine or free-threaded Python, so users may leave it out."""
+    """google-re2 lacks wheels for several platforms, so it is an extra."""
 
 
 class Re2LoadError(ImportError):
@@ -76,7 +76,7 @@ def load_re2() -> Any:
         import re2
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name == "re2":
-            message = "the operator matches needs google-re2: pip install google-re2"
+            message = "the operator matches needs google-re2: install the extra mqlite[regex]"
             raise Re2NotInstalled(message) from None
         # The error's own text can name an install path, which must not reach a broker's clients.
         cause = getattr(error, "strerror", None) or type(error).__name__
