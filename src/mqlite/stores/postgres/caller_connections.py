@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
+from functools import cache
 from typing import Any, Final, NamedTuple, Self
 
 import psycopg
 from psycopg import AsyncRawCursor, RawCursor, errors
-from psycopg.adapt import AdaptersMap
+from psycopg.adapt import AdaptersMap, PyFormat
 from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg.rows import tuple_row
 from psycopg.sql import Literal
@@ -163,10 +164,11 @@ _PLACEHOLDER: Final = lazy_regex(r"\$(\d+)")
 
 
 class _AsyncpgCursor:
-    """A cursor over asyncpg that inlines parameters as literals.
+    """A cursor over asyncpg.
 
-    Our statements are written for psycopg, which lets the server convert values. asyncpg would
-    require each value to have exactly the type that the server expects.
+    Our statements are written for psycopg, which lets the server convert values. asyncpg requires
+    each value to have exactly the type that the server expects, so numbers become literals. Text and
+    bytes stay parameters, because traces and the server's log record a statement's text.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -177,7 +179,7 @@ class _AsyncpgCursor:
         self._rows: list[Row] = []
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        self._rows = await_from_greenlet(self._fetch(_inline_parameters(sql, parameters)))
+        self._rows = await_from_greenlet(self._fetch(*_inline_numbers(sql, parameters)))
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:
@@ -186,13 +188,13 @@ class _AsyncpgCursor:
     def fetchall(self) -> list[Row]:
         return self._rows
 
-    async def _fetch(self, text: str) -> list[Row]:
+    async def _fetch(self, text: str, arguments: Sequence[Any]) -> list[Row]:
         import asyncpg
 
         try:
             # An unnamed statement stays out of the application's cache of prepared statements.
             statement = await self._connection.prepare(text, name="", record_class=asyncpg.Record)
-            rows = await statement.fetch()
+            rows = await statement.fetch(*arguments)
         except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError) as error:
             if self._connection.is_closed():
                 raise mark_connection_lost(psycopg.OperationalError(str(error))) from error
@@ -204,10 +206,22 @@ class _AsyncpgCursor:
         return [tuple(map(_decimal_to_int, row)) for row in rows]
 
 
-def _inline_parameters(sql: str, parameters: Sequence[Any]) -> str:
-    """Returns the statement with each `$n` replaced by the literal of its parameter."""
-    values = [Literal(value).as_string(ADAPTERS) for value in parameters]
-    return _PLACEHOLDER.sub(lambda match: values[int(match[1]) - 1], sql)
+def _inline_numbers(sql: str, parameters: Sequence[Any]) -> tuple[str, list[Any]]:
+    """Returns the statement with literals for its numbers and nulls, and the other parameters."""
+    arguments: list[Any] = []
+
+    @cache
+    def render(number: str) -> str:
+        value = parameters[int(number) - 1]
+        if not isinstance(value, str | bytes | bytearray | memoryview):
+            return Literal(value).as_string(ADAPTERS)
+        if isinstance(value, str):
+            # The server would refuse NUL too, but would end the application's transaction.
+            ADAPTERS.get_dumper(str, PyFormat.TEXT)(str).dump(value)
+        arguments.append(value)
+        return f"${len(arguments)}::{'text' if isinstance(value, str) else 'bytea'}"
+
+    return _PLACEHOLDER.sub(lambda match: render(match[1]), sql), arguments
 
 
 def _decimal_to_int(value: Any) -> Any:
