@@ -164,7 +164,7 @@ def test_a_replay_mentions_a_blocked_group(mq):
     assert "group 'ada' of queue 'billing' is blocked" in mq.replay("billing", since="1h").warning
 
 
-def test_a_replay_says_which_period_it_understood(world, mq, caplog):
+def test_a_replay_says_which_period_it_understood(world, mq):
     now = world.clock.now()
     for since, expected in {
         "Now": now,
@@ -172,12 +172,13 @@ def test_a_replay_says_which_period_it_understood(world, mq, caplog):
         "1970-01-02 UTC": 24 * HOUR,
         "1970-01-02+01:00": 23 * HOUR,
         "14:30:00 ago": now - 14.5 * HOUR,
-        "14:30:00": now - 14.5 * HOUR,
     }.items():
-        assert "time of day" not in caplog.text
         result = mq.replay("billing", since=since, until="now", dry_run=True)
         assert (result.since_ms, result.until_ms) == (expected, now)
-    assert "means 14.5 hours ago. For a time of day" in caplog.text
+    with pytest.raises(InvalidArgument, match=r"could be a time of day.* '14:30:00 ago'"):
+        mq.replay("billing", since="14:30:00")
+    with pytest.raises(InvalidArgument, match=r"could be a time of day.* 'in 09:00:00'"):
+        mq.send("billing", "x", at="9:00:00")
     with pytest.raises(InvalidArgument, match="write 1970-01-02Z"):
         mq.replay("billing", since="1970-01-02")
 

@@ -15,6 +15,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
+from itertools import filterfalse
 from pathlib import PurePath
 from types import GenericAlias, NoneType, UnionType
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin
@@ -23,6 +24,7 @@ import msgspec
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_regex import lazy_regex
+from mqlite.runtime.time_classes import real_class_of, stands_for_real_class
 from mqlite.serialization import tagged_unions
 
 _UNION_ORIGINS: Final = (Union, UnionType)
@@ -89,7 +91,7 @@ def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
         return tagged_unions.make_tag_decoder(annotation.tag, decoders, annotation.allows_none)
     support = _msgspec_support(annotation)
     if support.is_complete:
-        return msgspec.json.Decoder(annotation).decode
+        return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
     explanation = (
         f"{annotation!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or"
         " builtin types of these"
@@ -197,7 +199,9 @@ def _is_path(annotation: Any) -> bool:
 
 
 def _decode_custom(annotation: Any, value: Any) -> Any:
-    """Decodes a path or a pydantic model inside a type that msgspec decodes."""
+    """Decodes a path, a frozen time or a pydantic model inside a type that msgspec decodes."""
+    if stands_for_real_class(annotation):
+        return msgspec.convert(value, real_class_of(annotation))
     if _is_path(annotation):
         if not isinstance(value, str):
             raise TypeError(f"Expected `str`, got `{type(value).__name__}`")
@@ -219,7 +223,7 @@ def _msgspec_support(annotation: Any) -> _MsgspecSupport:
         if "custom type" in str(error):
             return _MsgspecSupport(is_complete=False)
         raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
-    custom_classes = _find_custom_classes(type_info)
+    custom_classes = [*filterfalse(stands_for_real_class, _find_custom_classes(type_info))]
     return _MsgspecSupport(is_complete=not custom_classes, custom_classes=custom_classes)
 
 
