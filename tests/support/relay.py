@@ -1,6 +1,6 @@
 """A relay before PostgreSQL that can go silent. Like a proxy whose client has died, it then passes
 nothing on and closes nothing, and its own machine still acknowledges the server's packets. It can
-also end a connection with an error of its own, as a pooler does, or lose a commit's response."""
+also end or refuse a connection with an error of its own, as a pooler does, or lose a commit's response."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _READY = b"Z\0\0\0\5I"
 
 
 def _message(kind: bytes, fields: str) -> bytes:
-    return kind + (len(fields) + 4).to_bytes(4) + fields.encode()
+    return kind + (len(fields.encode()) + 4).to_bytes(4) + fields.encode()
 
 
 class Relay:
@@ -41,6 +41,8 @@ class Relay:
         self.accepted = 0
         self.carries_new = True
         self.refuses_new = False
+        self.login_errors: list[str] = []
+        """The next logins get these errors, one each."""
         self.has_lost_commit = False
         self.request_delay_s = 0.0
         self.went_silent = threading.Event()
@@ -111,6 +113,12 @@ class Relay:
                 self.accepted += 1
                 self._clients.append(client)
                 if self.refuses_new:
+                    client.shutdown(socket.SHUT_RDWR)
+                elif self.login_errors:
+                    client.recv(65536)
+                    client.sendall(
+                        _message(b"E", f"SFATAL\0CXX000\0M{self.login_errors.pop(0)}\0\0")
+                    )
                     client.shutdown(socket.SHUT_RDWR)
                 elif self.carries_new:
                     start(self._pump, client, self._connect(), self.accepted)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.errors import (
+    LOGIN_REFUSAL_PHRASES,
     OTHER_HOSTS_PHRASE,
-    TOKEN_REFUSAL_PHRASE,
     MqliteError,
     Unauthenticated,
     Unavailable,
@@ -15,27 +15,13 @@ from mqlite.errors import (
 LOGIN_RETRY_MS: Final = 10_000
 """How long `mqlite worker` retries refused credentials. A secret store may lag behind the
 server."""
-_REFUSAL_PHRASES: Final = (
-    "authentication failed",
-    "not permitted to log in",
-    "no password supplied",
-    "no such user",
-    "pg_hba.conf",
-    "permission denied for database",
-    'FATAL:  role "',
-    # These are mqlite's own words. A worker may get the error through a broker, whose response
-    # differs from other storage failures only in its text.
-    TOKEN_REFUSAL_PHRASE,
-)
-"""Phrases that identify a refused login, because a failed connection has no error code. Any other
-text is treated as a transient outage."""
 
 
 def is_login_refusal(error: BaseException) -> bool:
     if isinstance(error, Unavailable):
         # A standby may always refuse the login, while the primary is only restarting.
         text = str(error).partition(OTHER_HOSTS_PHRASE)[0]
-        return any(phrase in text for phrase in _REFUSAL_PHRASES)
+        return any(phrase in text for phrase in LOGIN_REFUSAL_PHRASES)
     return isinstance(error, Unauthenticated)
 
 

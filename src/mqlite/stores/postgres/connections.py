@@ -26,11 +26,13 @@ from mqlite.engine.operations import Row
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.private_frames import hides_locals
+from mqlite.stores.postgres import failures
 from mqlite.stores.postgres.failures import is_connection_limit
 from mqlite.stores.postgres.location import (
     PostgresLocation,
 )
 from mqlite.stores.postgres.silence import WatchedConnection, is_direct_connection
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.orm import strip_tracing_proxies
 
 _TCP_TIMEOUTS: Final = {
@@ -106,6 +108,11 @@ def connect(location: PostgresLocation, timeout: float | None = None) -> Connect
     connection.opened_at = monotonic()
     location.history.record_success(connection.address)
     return connection
+
+
+def connect_first(location: PostgresLocation, timeout: float | None = None) -> Connection:
+    """Like `connect`, for a caller that does not retry. It waits for a starting or full server."""
+    return failures.wait_for_server(partial(connect, location, timeout), DEFAULT_LOCK_TIMEOUT_S)
 
 
 @hides_locals

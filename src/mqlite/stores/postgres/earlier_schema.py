@@ -13,7 +13,7 @@ from typing import Final
 import psycopg
 
 from mqlite.stores.postgres import failures
-from mqlite.stores.postgres.connections import Connection, connect
+from mqlite.stores.postgres.connections import Connection, connect_first
 from mqlite.stores.postgres.location import check_schema_name, parse_location
 from mqlite.stores.postgres.schema.migrating import list_tables
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
@@ -39,7 +39,7 @@ def with_schema(url: str, schema: str) -> str:
     if schema == public_location.schema:
         return url_with_schema
     try:
-        with connect(public_location, DEFAULT_LOCK_TIMEOUT_S) as connection:
+        with connect_first(public_location, DEFAULT_LOCK_TIMEOUT_S) as connection:
             public_has_ledger = "mqlite_ledger" in list_tables(connection, public_location)
             if not (public_has_ledger and _created_by_old_version(connection)):
                 return url_with_schema

@@ -8,7 +8,7 @@ from psycopg.errors import Diagnostic, InsufficientPrivilege
 
 from mqlite.runtime.quoting import join_first
 from mqlite.stores.postgres import jit
-from mqlite.stores.postgres.connections import Connection, connect
+from mqlite.stores.postgres.connections import Connection, connect_first
 from mqlite.stores.postgres.location import PostgresLocation
 from mqlite.stores.postgres.schema import content_statistics
 from mqlite.stores.postgres.schema.migrating import list_tables
@@ -56,7 +56,7 @@ def vacuum(location: PostgresLocation, *, full: bool) -> str:
         if notice.severity_nonlocalized == "WARNING":
             refusals.append(notice.message_primary or "")
 
-    with connect(location) as connection:
+    with connect_first(location) as connection:
         kept = content_statistics.clear_and_turn_off(connection, location.schema) if full else {}
         connection.add_notice_handler(on_notice)
         names = ", ".join(
