@@ -101,6 +101,10 @@ def worker(
     if option_values["reload"]:
         if option_values["until_empty"]:
             raise CommandError("--until-empty cannot be combined with --reload")
+        if getattr(sys, "frozen", False):
+            raise CommandError(
+                "a bundled program cannot restart itself; use --in-process, without --reload"
+            )
         return run_with_reload()
     arguments = _build_arguments(session, app_spec, option_values)
     child_options = ChildOptions(
@@ -118,6 +122,9 @@ def worker(
     outcome: WorkerOutcome | None = None
     # An application in `__main__` runs in this process, because a child could not import it.
     if not (option_values["in_process"] or app_spec.startswith("__main__:")):
+        # `sys.executable` would start another copy of the program.
+        if getattr(sys, "frozen", False):
+            raise CommandError("a bundled program cannot start child processes; add --in-process")
         with relay_logs_to_child(arguments) as relay:
             # This returns None if only one process can use the application's database.
             outcome = run_supervised(child_options, processes, relay)
