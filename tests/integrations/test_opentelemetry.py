@@ -59,7 +59,8 @@ def spans(caplog: pytest.LogCaptureFixture) -> Iterator[Spans]:
     yield spans
     uninstrument()
     assert BODY not in str(spans)
-    assert not [each for each in caplog.get_records("call") if each.levelname == "ERROR"]
+    errors = [each.message for each in caplog.get_records("call") if each.levelname == "ERROR"]
+    assert all(each.startswith(("job failed", "dead-lettered")) for each in errors)
 
 
 def linked(span: Any) -> list[int]:

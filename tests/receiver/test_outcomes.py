@@ -263,8 +263,8 @@ def test_the_log_records_the_start_and_outcome_of_each_delivery(
         "started message 3 of 'q'": "INFO",
         "rejected message 3 of 'q' in 0 ms": "INFO",
         "dead-lettered message 1 of 'q': delivery limit reached; last error:"
-        " ValueError: no good": "WARNING",
-        "dead-lettered message 3 of 'q': odd: of no use": "WARNING",
+        " ValueError: no good": "ERROR",
+        "dead-lettered message 3 of 'q': odd: of no use": "ERROR",
     }
 
 

@@ -72,7 +72,7 @@ def test_a_failure_and_a_changed_file_are_each_reported_once(site, flags):
     assert site.log.count("shop.py has changed") == 1
     [started, failed] = [line for line in site.log.splitlines() if "(job fails," in line]
     assert "INFO started message 2" in started
-    assert "WARNING job failed: message 2" in failed
+    assert "ERROR job failed: message 2" in failed
     assert site.log.count('raise ValueError("no good")') == 1
 
 

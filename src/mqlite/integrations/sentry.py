@@ -16,8 +16,10 @@ from sentry_sdk.scope import Scope, add_global_event_processor
 from mqlite.integrations import conventions
 from mqlite.integrations.conventions import SpanDescription
 from mqlite.receiver.outcomes import InvalidPayload, Outcome, Reject
+from mqlite.receiver.reports import TRACED_ATTRIBUTE
 from mqlite.requests import hooks
 from mqlite.requests.hooks import HandlerCall, RequestCall
+from mqlite.runtime.secret_texts import has_secrets, mask
 
 if TYPE_CHECKING:
     from sentry_sdk.types import Event, Hint
@@ -52,6 +54,8 @@ class MqliteIntegration(Integration):
     @staticmethod
     def setup_once() -> None:
         add_global_event_processor(partial(_remove_local_variables, "mqlite."))
+        add_global_event_processor(_drop_traced_record)
+        add_global_event_processor(lambda event, _: _mask_texts(event) if has_secrets() else event)
 
 
 class _SentryHook:
@@ -141,6 +145,21 @@ def _capture(error: BaseException, call: HandlerCall) -> None:
         # Without a stack, Sentry would put the crashes of all tasks into one issue.
         event["fingerprint"] = ["{{ default }}", call.messages[0].subject]
     sentry_sdk.capture_event(event, hint)
+
+
+def _mask_texts(value: Any) -> Any:
+    """A secret can also be in a breadcrumb's URL, a span or a local variable."""
+    if type(value) is dict:
+        return {key: _mask_texts(part) for key, part in value.items()}
+    if type(value) is list:
+        return [*map(_mask_texts, value)]
+    return mask(value) if isinstance(value, str) else value
+
+
+def _drop_traced_record(event: Event, hint: Hint) -> Event | None:
+    """Sentry's integration for logging would report a failed job a second time."""
+    is_traced = getattr(hint.get("log_record"), TRACED_ATTRIBUTE, False)
+    return None if is_traced and _current_integration() else event
 
 
 def _streams_spans() -> bool:

@@ -9,20 +9,28 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from traceback import format_exception
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.job_log_attributes import expand_job_attributes, log_extra_for
+from mqlite.receiver.outcomes import INVALID_PAYLOAD_REASON, Outcome, Reject
+from mqlite.runtime.lasting import new_lasting_thread, no_restart
 from mqlite.runtime.locks import new_lock, new_rlock
 from mqlite.runtime.safe_logging import LineHandler, get_logger, sanitize
+from mqlite.runtime.secret_texts import has_secrets, mask
 from mqlite.runtime.single_warnings import process_warnings
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
 
 log: Final = get_logger("mqlite.receiver")
 log.addFilter(expand_job_attributes)
+TRACED_ATTRIBUTE: Final = "mqlite_is_traced"
+"""Is true in the log record of a failure that the tracing hooks see too."""
 _PARENT_LOGGER: Final = logging.getLogger("mqlite")
 _OWN_FILTERS: Final = [sanitize, expand_job_attributes]
 
@@ -67,6 +75,16 @@ def _sole_default_log_handler() -> LineHandler | None:
         and getattr(logging.Logger.callHandlers, "__globals__", None) is vars(logging)
     )
     return log_handler if is_default_setup else None
+
+
+def _log_from_empty_stack(record: logging.LogRecord) -> None:
+    """An error monitor reads the variables of the frames that log a record, and ours hold an exception
+    whose text has a secret."""
+    thread = new_lasting_thread(
+        partial(copy_context().run, log.handle, record), "mqlite log", no_restart(lambda _: None)
+    )
+    thread.start()
+    thread.join()
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -188,12 +206,23 @@ class Reporter:
             self.report_message_error("lease lost", error, message)
 
     def report_dead_letter(
-        self, message: BaseMessage, reason: str, error: BaseException | None = None
+        self, message: BaseMessage, outcome: Outcome, error: BaseException | None = None
     ) -> None:
         text = "job failed: %s: %s" if message.job_id else "dead-lettered %s: %s"
-        self.write_log(
-            logging.WARNING, text, self._describe(message), reason, exc_info=error, message=message
-        )
+        is_invalid = isinstance(outcome, Reject) and outcome.reason == INVALID_PAYLOAD_REASON
+        with suppress(Exception):
+            extra = {**log_extra_for(message), TRACED_ATTRIBUTE: bool(message.job_id or is_invalid)}
+            values = self._describe(message), outcome.why
+            trace = "".join(format_exception(error)) if error and has_secrets() else ""
+            if mask(trace) == trace:
+                log.error(text, *values, exc_info=error, extra=extra)
+            elif log.isEnabledFor(logging.ERROR):
+                exc_info = None if error is None else (type(error), error, error.__traceback__)
+                record = log.makeRecord(
+                    log.name, logging.ERROR, __file__, 0, text, values, exc_info, extra=extra
+                )
+                sanitize(record)
+                _log_from_empty_stack(record)
 
     def _describe(self, message: BaseMessage) -> str:
         task = f", {message.subject[:255]!r}" if message.subject else ""

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from mqlite.receiver.outcomes import Abandon, HandlerResult, InvalidPayload, Outcome, Reject
 from mqlite.receiver.reports import error_type_name
+from mqlite.runtime.secret_texts import mask
 from mqlite.types.activity import MAX_TRACEBACK_BYTES
 
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
@@ -147,7 +148,7 @@ def _format_traceback(error: BaseException) -> str:
     while start is not None and start.tb_next and _top_level_package(start.tb_frame) == "mqlite":
         start = start.tb_next
     try:
-        lines = "".join(format_exception(type(error), error, start)).splitlines(keepends=True)
+        lines = mask("".join(format_exception(type(error), error, start))).splitlines(keepends=True)
     except Exception:  # formatting runs the exception's own code
         return ""
     text = "".join(

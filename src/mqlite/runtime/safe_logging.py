@@ -11,6 +11,7 @@ from traceback import TracebackException
 from typing import TextIO
 
 from mqlite.runtime.quoting import escape_to_one_line
+from mqlite.runtime.secret_texts import mask
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -71,24 +72,28 @@ class LineHandler(logging.StreamHandler[TextIO]):
 
 def sanitize(record: logging.LogRecord) -> bool:
     """Puts the record's message, and the text of each exception in its traceback, on one line
-    without control characters. It returns True, so that as a logging filter it drops no record."""
+    without control characters or secrets. It returns True, so that as a logging filter it drops no
+    record."""
     with suppress(Exception):  # If formatting fails, the handler will report that later.
         message = record.getMessage()
-        if not message.isprintable():
-            record.msg, record.args = escape_to_one_line(message), ()
+        if (masked := mask(message)) != message or not message.isprintable():
+            record.msg, record.args = escape_to_one_line(masked), ()
     if record.exc_info and (error := record.exc_info[1]) is not None:
         trace = TracebackException(type(error), error, record.exc_info[2], lookup_lines=False)
-        if _escape_exception_texts(trace):
+        is_changed, has_secret = _escape_exception_texts(trace)
+        if is_changed:
             # A formatter uses `exc_text`, if it is set, instead of formatting the traceback.
             record.exc_text = "".join(trace.format()).removesuffix("\n")
+        if has_secret:
+            record.exc_info = None  # An error monitor would read the exception itself.
     return True
 
 
-def _escape_exception_texts(trace: TracebackException) -> bool:
+def _escape_exception_texts(trace: TracebackException) -> tuple[bool, bool]:
     """Changes `trace` so that the text of each exception is formatted as one line without control
     characters. This includes causes, contexts and members of exception groups. Returns whether any
-    text needed escaping."""
-    changed = False
+    text has changed, and whether one had a secret."""
+    changed = has_secret = False
     pending = [trace]
     while pending:
         exception = pending.pop()
@@ -96,10 +101,10 @@ def _escape_exception_texts(trace: TracebackException) -> bool:
             None, (exception.__cause__, exception.__context__, *(exception.exceptions or ()))
         )
         text = "".join(exception.format_exception_only()).removesuffix("\n")
-        if not text.isprintable():
-            changed = True
-            lines = [f"{escape_to_one_line(text)}\n"]
+        if (masked := mask(text)) != text or not text.isprintable():
+            changed, has_secret = True, has_secret or masked != text
+            lines = [f"{escape_to_one_line(masked)}\n"]
             # The traceback module has no public way to change the text of an exception. So
             # replace the method that formats the text, on this one object.
             vars(exception)["format_exception_only"] = lambda lines=lines, **_: lines
-    return changed
+    return changed, has_secret

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from mqlite.clock import SystemClock
 from mqlite.receiver.job_log_attributes import JOB_LOG_ATTRIBUTES
+from mqlite.receiver.reports import TRACED_ATTRIBUTE
 from mqlite.runtime.locks import new_rlock
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle
@@ -36,6 +37,7 @@ _COPIED_ATTRIBUTES: Final = (
     "process",
     "thread",
     "threadName",
+    TRACED_ATTRIBUTE,
     *JOB_LOG_ATTRIBUTES,
 )
 
