@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -37,8 +36,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_UNCAPTURED_STDERR] = os.dup(2)
-    # `contract/test_send_batching.py` imports `Operation` from this former name of its module.
-    sys.modules["mqlite.engine.steps"] = import_module("mqlite.engine.operations")
     # Hypothesis looks for the owner of its generator, which `gc.freeze` below can hide.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
     # Children inherit ignored signals: Ctrl-C in a shell's background, SIGHUP under `nohup`.

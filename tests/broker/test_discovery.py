@@ -110,6 +110,7 @@ ENDPOINTS = [
             "ListChildren",
             "ReadHistory",
             "SaveStepErrors",
+            "ConfirmSteps",
         ]
     ),
     *(

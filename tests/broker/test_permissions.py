@@ -53,6 +53,7 @@ NEEDED: Final = {
         "ReportProgress",
         "ReportCost",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
+        "ConfirmSteps",
         *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
         *("CheckSubscription", "HasSuccessors", "ListPausedProperties", "SaveEvents"),
         "GetTimeline",

@@ -43,8 +43,12 @@ def test_a_silent_worker_is_marked_and_then_removed(world: World, mq: MQ, clock:
     clock.advance(300_000)
     assert mq.list_workers() == []
     world.maintain()
-    beat(mq)
-    assert mq.list_workers()[0].started_at_ms == clock.now()
+    # Only another worker's heartbeats show that the silence was no outage.
+    assert world.rows("SELECT worker_id FROM mqlite_workers") == [("w1",)]
+    for _ in range(10):
+        mq.do(Heartbeat(worker=WorkerReport(id="w2")))
+        world.later(10_000)
+    assert world.rows("SELECT worker_id FROM mqlite_workers") == [("w2",)]
 
 
 def test_the_heartbeat_response_carries_the_drain_order(mq: MQ):

@@ -49,7 +49,7 @@ def test_the_hold_ends_with_the_lease_that_the_worker_last_renewed(world: World,
     assert mq.receive("q") == []
     world.later(10 * SECOND)
     assert one(mq, "q").text == "next"
-    assert world.rows("SELECT count(held_group) FROM mqlite_canceled_runs") == [(0,)]
+    assert world.rows("SELECT count(held_fifo_group) FROM mqlite_canceled_runs") == [(0,)]
 
 
 def test_it_holds_no_other_group_queue_or_slot_and_no_plain_message(mq: MQ) -> None:

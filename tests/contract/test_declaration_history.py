@@ -17,9 +17,9 @@ def filter_of(mq):
     return subscription.expr
 
 
-def beat(mq, expr, *, updates=True, stopped=False):
+def beat(mq, expr, *, updates=True, stopped=False, process=1):
     declarations = {"billing": Declaration({"expr": expr}, updates)}
-    worker = WorkerReport(id=f"worker of {expr}", declarations=declarations)
+    worker = WorkerReport(id=f"worker {process} of {expr}", declarations=declarations)
     mq.do(Heartbeat(worker=worker, stopped=stopped))
 
 
@@ -106,9 +106,41 @@ def test_a_restarted_newer_worker_undoes_a_rollback_that_overtakes_its_first_hea
     prepare(mq, expr=NEW)
     beat(mq, OLD)
     assert filter_of(mq) == OLD
-    for each in NEW, OLD:
-        beat(mq, each)
+    for each, process in (NEW, 2), (OLD, 1):
+        beat(mq, each, process=process)
         assert filter_of(mq) == NEW
+
+
+@pytest.mark.parametrize("outage_ms", [30_000, 3_600_000])
+@pytest.mark.parametrize("newer_worker_returns", [True, False])
+def test_an_outage_does_not_decide_a_deploy(world, mq, outage_ms, newer_worker_returns):
+    for each in OLD, NEW, OLD:
+        prepare(mq, expr=each)
+        beat(mq, each)
+    world.later(outage_ms)
+    for _ in range(3):
+        beat(mq, OLD)
+        assert filter_of(mq) == NEW
+        world.later(10_000)
+    if newer_worker_returns:
+        beat(mq, NEW)
+    beat(mq, OLD)
+    assert filter_of(mq) == (NEW if newer_worker_returns else OLD)
+
+
+def test_a_newer_worker_that_returns_from_silence_cancels_no_rollback(world, mq):
+    for each in OLD, NEW, OLD:
+        prepare(mq, expr=each)
+        beat(mq, each)
+    for _ in range(4):
+        world.later(10_000)
+        beat(mq, OLD)
+    assert filter_of(mq) == OLD
+    beat(mq, NEW)
+    assert filter_of(mq) == NEW
+    beat(mq, NEW, stopped=True)
+    beat(mq, OLD)
+    assert filter_of(mq) == OLD
 
 
 def test_subscribe_removes_a_declared_filter_only_if_it_names_an_empty_one(mq):

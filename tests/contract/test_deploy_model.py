@@ -1,5 +1,5 @@
-"""Random deploys, restarts, kills, rollbacks and operators' changes, against a model of the one rule
-for declarations. Each kind of declaration is a table of settings in that model."""
+"""Random deploys, restarts, kills, outages, rollbacks and operators' changes, against a model of the
+one rule for declarations. Each kind of declaration is a table of settings in that model."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CHOICES = {
     "queue": {"lease": [10_000, 20_000, 40_000]},
     "task": {
         "secret": ["a", "b"],
-        "handler": ["alert", "page"],
+        "handler": ["alert", "page", None, None],
         "queue": ["default", "batch"],
         "cron": TIMES,
         "timezone": ZONES,
@@ -49,7 +49,7 @@ def start(mq, release):
 
     nightly.__annotations__ = {task["secret"]: SecretStr | None}
     options = {name: task[name] for name in ("queue", "cron", "timezone")}
-    app.task(nightly, name="nightly", on_failure=task["handler"], **options)
+    app.task(nightly, name="nightly", on_failure=task.get("handler"), **options)
     app.subscriber(
         "orders", "billing", expr=subscription["expr"], max_delivery_count=subscription["attempts"]
     )(lambda message: None)
@@ -75,10 +75,11 @@ def read(mq):
         "queue": {"lease": configs["default"].lock_duration_ms},
         "task": {
             "secret": {*values[facts]["secret_parameters"]},
-            "handler": values[handler]["job"]["message"]["subject"],
         },
         "cron": {},
     }
+    if handler in values:
+        stored["task"]["handler"] = values[handler]["job"]["message"]["subject"]
     for each in mq.list_schedules():
         kind = "task" if each.name == "nightly" else "cron"
         assert "cron" not in stored[kind], "a task has one schedule"
@@ -95,10 +96,12 @@ class Model:
     applied: dict = field(default_factory=dict)
     stored: dict = field(default_factory=dict)
 
-    def declare(self, values, live):
+    def declare(self, values, live, is_heartbeat):
         self.seen += [values] * (values not in self.seen)
         is_earlier = self.applied in self.seen[self.seen.index(values) + 1 :]
-        if is_earlier and self.applied in live:
+        may_wait = is_earlier or values.items() < self.applied.items()
+        only_adds = values.items() > self.applied.items()
+        if may_wait and self.applied in live and not only_adds:
             self.waiting.append(values)
             return
         secrets = (
@@ -107,15 +110,30 @@ class Model:
         if self.kind in SCHEDULES and "cron" not in self.stored:
             self.stored = values | {"paused": False}
         self.stored |= {key: new for key, new in values.items() if self.applied.get(key) != new}
+        if "handler" not in values:
+            self.stored.pop("handler", None)
         if "secret" in values:
             self.stored["secret"] = secrets | {values["secret"]}
         if values != self.applied:
             others = [each for each in [*self.waiting, self.applied] if each != values]
-            self.waiting, self.applied = others if is_earlier else [], values
+            self.waiting, self.applied = others if may_wait or is_heartbeat else [], values
 
     def differs(self):
         settings = {key: value for key, value in self.applied.items() if key != "secret"}
         return any(self.stored.get(key, value) != value for key, value in settings.items())
+
+
+@dataclass
+class Heard:
+    """What the database knows of a worker that has not reported its stop."""
+
+    release: dict
+    since: int
+    last: int
+
+    @property
+    def is_steady(self):
+        return self.last - self.since >= WORKER_DEAD_AFTER_MS
 
 
 class Site:
@@ -124,22 +142,29 @@ class Site:
         self.models = {kind: Model(kind) for kind in CHOICES}
         self.releases, self.running, self.listed = [], {}, {}
 
-    def declare(self, release, only_waiting=False):
+    def declare(self, release, heard=None):
+        """A heartbeat passes its worker's record as `heard`."""
+        live = [
+            each.release
+            for each in self.listed.values()
+            if self.world.clock.now() - each.last < WORKER_DEAD_AFTER_MS
+            or (heard and not heard.is_steady)
+        ]
         for kind, model in self.models.items():
-            if not only_waiting or release[kind] in model.waiting:
-                model.declare(release[kind], [each[kind] for each in self.listed.values()])
+            if not heard or release[kind] in model.waiting:
+                model.declare(release[kind], [each[kind] for each in live], bool(heard))
 
     def deploy(self):
-        latest = self.releases[-1] if self.releases else {}
-        release = {
-            kind: {
-                key: latest[kind][key]
-                if latest and self.random.random() < 0.6
-                else self.random.choice(values)
-                for key, values in settings.items()
-            }
-            for kind, settings in CHOICES.items()
-        }
+        release = {kind: {} for kind in CHOICES}
+        for kind, settings in CHOICES.items():
+            for key, values in settings.items():
+                stays = self.releases and self.random.random() < (0.3 if key == "handler" else 0.7)
+                if (
+                    value := self.releases[-1][kind].get(key)
+                    if stays
+                    else self.random.choice(values)
+                ):
+                    release[kind][key] = value
         self.releases.append(release)
         self.start(release)
 
@@ -152,8 +177,10 @@ class Site:
         for each in [id] if id else self.pick():
             release, report = self.running[each]
             self.mq.do(Heartbeat(worker=WorkerReport(id=each, **report)))
-            self.listed[each] = release
-            self.declare(release, only_waiting=True)
+            now = self.world.clock.now()
+            heard = self.listed.setdefault(each, Heard(release, now, now))
+            heard.since, heard.last = now if now - heard.last > 15_000 else heard.since, now
+            self.declare(release, heard)
 
     def stop(self, id=None):
         for each in [id] if id else self.pick():
@@ -166,9 +193,16 @@ class Site:
         for each in self.pick():
             del self.running[each]
 
-    def miss_heartbeats(self):
-        self.world.later(WORKER_DEAD_AFTER_MS)
-        self.listed.clear()
+    def outage(self):
+        self.world.clock.advance(WORKER_DEAD_AFTER_MS)
+
+    def hear_only(self, id=None):
+        """One worker sends its heartbeats for so long that the others count as dead."""
+        for each in [id] if id else self.pick():
+            for _ in range(4):
+                self.world.clock.advance(10_000)
+                self.heartbeat(each)
+                self.check()
 
     def pick(self):
         return self.random.sample([*self.running], min(len(self.running), 1))
@@ -209,7 +243,7 @@ def test_every_kind_follows_the_rule(world, seed):
         pytest.skip("an app takes a sync handle")
     site = Site(world, world.mq, seed)
     site.deploy()
-    steps = [site.deploy, site.kill, site.miss_heartbeats, site.change_queue]
+    steps = [site.deploy, site.kill, site.outage, site.hear_only, site.change_queue]
     steps += [site.change_schedule, site.stop] * 2 + [site.start] * 3 + [site.heartbeat] * 7
     for _ in range(120):
         site.random.choice(steps)()
@@ -221,9 +255,7 @@ def test_every_kind_follows_the_rule(world, seed):
     *others, last = site.running
     for each in others:
         site.stop(each)
-    site.miss_heartbeats()
-    site.heartbeat(last)
-    site.check()
+    site.hear_only(last)
     assert {kind: model.applied for kind, model in site.models.items()} == staying
     warnings = world.mq.status().warnings
     subjects = (

@@ -154,14 +154,22 @@ def test_a_search_reports_the_first_error_of_its_filter_without_values(mq: MQ) -
 
 @pytest.mark.parametrize("target", ["q", "topic"])
 @pytest.mark.parametrize("dry_run", [True, False])
-def test_a_bulk_action_warns_of_its_failing_filter(mq: MQ, target: str, dry_run: bool) -> None:
+def test_a_bulk_action_fails_at_its_end_if_its_filter_has(
+    mq: MQ, target: str, dry_run: bool
+) -> None:
     mq.create_topic("topic", retain="1d")
     mq.subscribe("topic", "q")
     for total in "500", 500:
         mq.publish("topic", json={"total": total}, properties={"tenant": "a"})
     selection = {"queue": target, "properties": {"tenant": "a"}, "expr": "body_json.total > 100"}
-    with pytest.warns(UserWarning, match="left out: .*string > int"):
-        assert mq.delete_matching(**selection, dry_run=dry_run) == 1
+    with pytest.raises(
+        mqlite.InvalidArgument, match=r"change.? 1, but is incomplete: .*string > int"
+    ):
+        mq.delete_matching(**selection, dry_run=dry_run)
+    if target == "q":
+        assert len(mq.peek("q")) == (2 if dry_run else 1)
+    # A message that lacks the value is a mismatch.
+    assert mq.delete_matching(queue=target, expr="body_json.weight > 100") == 0
 
 
 def test_a_bounded_search_reports_where_to_continue(

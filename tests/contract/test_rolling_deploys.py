@@ -68,7 +68,6 @@ def test_disputed_filters_are_named_while_their_worker_lives(world, mq, caplog):
     worker = WorkerReport(
         id="web-1",
         queues=["billing"],
-        filters={"billing": NEW},
         declarations={"billing": Declaration({"expr": NEW})},
     )
     mq.do(Heartbeat(worker=worker))

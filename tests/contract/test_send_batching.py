@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import mqlite
-from mqlite.engine.steps import Operation
+from mqlite.engine.operations import Operation
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.tickets import ResultSink
 

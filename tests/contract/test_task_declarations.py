@@ -131,16 +131,59 @@ def test_a_pause_survives_a_rollback_that_lacks_the_schedule_but_not_its_removal
     assert schedules(mq) == [("report", THREE, False)]
 
 
-def test_an_old_restart_does_not_restore_what_a_deploy_has_removed(mq):
+def test_an_old_restart_restores_what_a_deploy_has_removed_while_it_runs(mq):
     old = start(mq, "old", cron=TWO, on_failure="alert")
     new = start(mq, "new")
     assert schedules(mq) == [("nightly", TWO, False)]
     old(stopped=True)
     new()
-    start(mq, "restarted", cron=TWO, on_failure="alert")
     assert schedules(mq) == []
-    [line] = differences(mq)
-    assert "'restarted': on_failure (stored None, declared 'alert'), cron (stored None" in line
+    restarted = start(mq, "restarted", cron=TWO, on_failure="alert")
+    new()
+    assert schedules(mq) == [("nightly", TWO, False)]
+    restarted(stopped=True)
+    new()
+    assert (schedules(mq), differences(mq)) == ([], [])
+
+
+def test_the_only_scheduling_worker_gets_its_schedule_back_with_its_pause(mq, caplog):
+    scheduling = start(mq, "scheduling", cron=TWO)
+    other = start(mq, "other")
+    mq.pause_schedule("nightly")
+    scheduling(stopped=True)
+    other()
+    assert schedules(mq) == []
+    start(mq, "restarted", cron=TWO)
+    other()
+    assert schedules(mq) == [("nightly", TWO, True)]
+    assert "schedule nightly is paused" in caplog.text
+
+
+def test_a_moved_task_gets_no_second_schedule(mq):
+    def create(task, name, tenant, **options):
+        mq.create_schedule(name, cron=TWO, job=task.using(**options).job(tenant))
+
+    def declare(queue):
+        app = mqlite.App(mq, queues=["default", "batch", "eu"])
+        task = app.task(lambda tenant: None, name="digest", queue=queue)
+        app.prepare()
+        return task
+
+    old = declare("default")
+    for name in "digest-7", "other call":
+        create(old, name, 7)
+    new = declare("batch")
+    with pytest.raises(mqlite.NameConflict, match="queue 'default' has a schedule 'digest-7'"):
+        create(new, "digest-7", 7)
+    with pytest.warns(UserWarning, match="so both run"):
+        create(new, "other call", 8)
+    with pytest.warns(UserWarning, match="so both run"):
+        create(new, "digest-7", 7, queue="eu")  # A site may have one name for each region.
+    for queue in "default", "eu":
+        mq.delete_schedule("digest-7", queue=queue)
+    for _ in range(2):
+        create(new, "digest-7", 7)
+    assert [each.queue for each in mq.list_schedules() if each.name == "digest-7"] == ["batch"]
 
 
 def test_other_programs_with_the_same_names_change_nothing(mq):

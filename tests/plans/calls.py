@@ -226,6 +226,7 @@ def workflows(mq, name):
     lease = lease_of(take(mq))
     mq.do(resumable.SaveCheckpoint(**lease, kind="step", name="a"))
     mq.do(resumable.SaveStepErrors(**lease))
+    mq.do(resumable.ConfirmSteps(**lease, names=["a"]))
     mq.do(events.SaveEvents(**lease, run_id=1, attempt=1, events=[NewEvent(msgspec.Raw(b"1"))]))
     mq.do(resumable.Park(**lease, kind="wait", name="go"))
     mq.signal_job(job, "go")

@@ -24,7 +24,7 @@ COMMITS = {
     "0.13.0": "56a0ff3f",
 }
 PREVIOUS = "0.13.0"
-PREVIOUS_FORMAT = "0.12.0"
+PREVIOUS_FORMAT = "0.13.0"
 """The last release whose databases need a migration."""
 
 

@@ -5,18 +5,22 @@ id, but the metrics show the queue's name.
 
 A count in the metrics should never drop, so the counts of a deleted queue are kept under its name.
 For example, the queue "emails" completes 5 messages, is deleted, and is created again with a new
-id. If the new queue completes 2 messages, the metrics show 7 for "emails".
+id. If the new queue completes 2 messages, the metrics show 7 for "emails". A subscription is the
+exception, because a site may have one for each visitor: its name and counts end with it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping, Set
+from math import inf
+from typing import Final, Protocol
 
 from mqlite.observation.deleted_queues import CountsByEvent, DeletedQueueCounts
 from mqlite.observation.schema import FilterFailures, MessageEvents
 from mqlite.observation.vocabulary import FILTER_EVENTS, FILTER_STAGES, MESSAGE_EVENTS, FilterStage
 from mqlite.runtime.locks import new_lock
+
+_MIN_GROWTH: Final = 64
 
 
 class CommittedEvent(Protocol):
@@ -38,7 +42,12 @@ class MessageEventCounter:
 
     def __init__(self, get_cached_queue_name: Callable[[int], str | None]) -> None:
         """`get_cached_queue_name` takes a queue's id, and returns None if the name is not
-        cached."""
+        cached, or is that of a subscription."""
+        self.on_growth: Callable[[], None] = self.plan_next_check
+        """Called when so many queues have got counts that some may have been deleted. It is called
+        again only after `plan_next_check`."""
+        self.on_queue_deleted: Callable[[int], None] = lambda _: None
+        self._check_above: float = _MIN_GROWTH
         self._get_cached_queue_name = get_cached_queue_name
         self._lock = new_lock()
         """Held while a queue's counts move to `_deleted`, so that `snapshot` does not find them in
@@ -70,16 +79,24 @@ class MessageEventCounter:
             if not name:  # an earlier call for the same queue may have supplied the name
                 name = self._deleted.names_by_id.get(queue_id, "")
             self._unnamed_ids.discard(queue_id)
-            self._deleted.remember_name(queue_id, name)
+            if name:
+                self._deleted.remember_name(queue_id, name)
             counts = self._counts_by_queue.pop(queue_id, None)
             if counts is not None:
                 self._deleted.add(name, counts, self._names_in_use)
+        self.on_queue_deleted(queue_id)
+
+    def plan_next_check(self) -> None:
+        count = len(self._counts_by_queue)
+        self._check_above = count + max(_MIN_GROWTH, count // 4)
 
     def _names_in_use(self) -> set[str]:
         """Returns all known names of live queues."""
         return {*self._names_by_id.values(), *self._names_at_last_snapshot.values()}
 
-    def snapshot(self, live_names: Mapping[int, str]) -> list[MessageEvents]:
+    def snapshot(
+        self, live_names: Mapping[int, str], subscription_ids: Set[int] = frozenset()
+    ) -> list[MessageEvents]:
         """Returns the current metrics: one count for each queue name and event.
 
         `live_names` maps the ids of all live queues to their names. The result includes all of
@@ -88,6 +105,7 @@ class MessageEventCounter:
         totals: dict[str, CountsByEvent] = {}
         with self._lock:
             self._names_at_last_snapshot = live_names
+            self._unnamed_ids -= subscription_ids
             self._save_missing_names(live_names)
             # Copy the data here, and add it up after releasing the lock. Adding up thousands of
             # queues under the lock would block the thread that counts events.
@@ -154,6 +172,10 @@ class MessageEventCounter:
             else:
                 self._names_by_id[committed.queue_id] = name
             counts = self._counts_by_queue.setdefault(committed.queue_id, counts)
+            if has_grown := len(self._counts_by_queue) > self._check_above:
+                self._check_above = inf
+        if has_grown:
+            self.on_growth()
         # The increment must be the last step. If Ctrl-C interrupts this method, the store reports
         # the event again, and an earlier increment would then be repeated.
         counts[committed.event] += committed.count

@@ -11,6 +11,13 @@ from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_ur
 DEFAULT_SCHEMA: Final = "public"
 
 
+class UnnamedSchema(str):
+    """The default schema of a caller that has named none, and so may have forgotten its own."""
+
+
+UNNAMED_SCHEMA: Final = UnnamedSchema(DEFAULT_SCHEMA)
+
+
 def add_schema(database: str | os.PathLike[str], schema: str) -> str | os.PathLike[str]:
     """Adds the schema to a PostgreSQL URL that names none, and returns any other database unchanged.
     Raises InvalidArgument, Unavailable."""

@@ -12,6 +12,7 @@ import pytest
 import mqlite
 from contract.ways import together
 from mqlite.receiver.replies import REPLY_QUEUE_PREFIX
+from mqlite.stores.postgres import catalog_version
 from mqlite.stores.postgres.locking import catalog_lock
 from support import configured, postgres
 from support.patience import eventually, start
@@ -69,7 +70,7 @@ def test_a_send_that_waited_for_a_deletion_finds_the_queue_gone(level):
         with psycopg.connect(url) as deleter:
             deleter.execute(catalog_lock.LOCK_EXCLUSIVE)
             deleter.execute("UPDATE mqlite_queues SET deleted_at = 1")
-            deleter.execute("UPDATE mqlite_catalog SET version = version + 1")
+            deleter.execute(catalog_version.INCREMENT_VERSION)
             sending = start(mq.send, "q", "x")
             eventually(lambda: sending.done() or blocked(url))
         with pytest.raises(mqlite.NotFound):

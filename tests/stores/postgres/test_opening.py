@@ -1,7 +1,6 @@
-"""The option `schema`, the warning of a second queue, and the error of an exhausted pool."""
+"""The option `schema`, the refusal of a second queue, and the error of an exhausted pool."""
 
 import asyncio
-import logging
 import socket
 import struct
 import traceback
@@ -60,20 +59,23 @@ def test_an_invalid_schema_is_refused(schema):
         mqlite.open(postgres.server(), schema=schema)
 
 
-def test_a_new_queue_in_the_default_schema_names_the_other_queues_once(caplog):
+def test_a_url_without_a_schema_creates_no_second_queue():
     url = configured.database()
     for schema in "one", "two":
         mqlite.open(url, schema=schema).close()
-    for _ in range(2):
-        mqlite.open(f"{url}&password=hunter2", logger=logging.getLogger("mine")).close()
-    [record] = caplog.records
-    assert (record.name, record.levelname) == ("mine", "WARNING")
-    assert "schema=one or schema=two" in record.message
-    assert "hunter2" not in record.message
+    for opener in mqlite.open, lambda location: mqlite.App(location).prepare():
+        with pytest.raises(
+            mqlite.SchemaMismatch, match=r"schema=one or schema=two.*schema=public"
+        ) as refusal:
+            opener(f"{url}&password=hunter2")
+        assert "hunter2" not in str(refusal.value)
+    assert postgres.rows(url, "SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+    with mqlite.App(url, schema="public").mq as mq:
+        mq.create_queue("q")
 
 
 @pytest.mark.parametrize("how", ["first", "in the URL", "by the option"])
-def test_a_queue_in_public_that_is_the_first_or_was_named_gets_no_warning(caplog, how):
+def test_a_queue_in_public_that_is_the_first_or_was_named_is_created(caplog, how):
     url = configured.database()
     if how == "first":
         mqlite.open(url).close()

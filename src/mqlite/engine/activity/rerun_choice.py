@@ -66,7 +66,12 @@ class RecordChoice:
 
     @property
     def records(self) -> list[Record]:
-        return sorted(self._kept.values(), key=lambda each: each.position)
+        """A caller that names an uncommitted step in `keep` has checked the step's writes."""
+        kept = (
+            replace(each, is_uncommitted=False) if each.name in self._named else each
+            for each in self._kept.values()
+        )
+        return sorted(kept, key=lambda each: each.position)
 
     def keep_before(self, from_step: str, *, can_continue: bool) -> None:
         """Keeps the records from before `from_step`, as far as they are still what they were then.
@@ -231,13 +236,21 @@ class RecordChoice:
         dropped |= lost.difference(self._completed_at, unfinished)
         values = sorted(self._named.difference(self._completed_at, unfinished))
         positions = self._find_cuts()
+        warnings = self._warnings
+        if uncommitted := [each.name for each in self.records if each.is_uncommitted]:
+            warnings = [
+                f"the new job fails as StepNotCommitted, because the writes of step"
+                f" {quote_names(uncommitted)} have not committed; rerun from that step, or add it to"
+                " keep if its writes exist",
+                *warnings,
+            ]
         return RerunPlan(
             kept=[name for name in self._completed_at if name not in dropped] + values,
             repeated=sorted(
                 [*sorted(dropped), *unfinished], key=lambda name: positions.get(name, MAX_INT64)
             ),
             unfinished=unfinished,
-            warnings=self._warnings[:_MAX_NAMES_SHOWN],
+            warnings=warnings[:_MAX_NAMES_SHOWN],
         )
 
     def _find_unkept_calls(self, last_calls: Sequence[StepTiming]) -> Iterator[str]:

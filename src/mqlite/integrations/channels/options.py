@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 
+from mqlite.stores.schema_option import UNNAMED_SCHEMA
+
 _MAX_SECONDS: Final = 100 * 365 * 86400
 _MAX_PREFIX_BYTES: Final = 100
 """With a channel's name, this still fits the name of a queue."""
@@ -28,7 +30,7 @@ class LayerOptions:
     location: str | os.PathLike[str] = field(default="", repr=False)
     token: str = field(default="", repr=False)
     database: str = "default"
-    schema: str = "public"
+    schema: str = UNNAMED_SCHEMA
     prefix: str = "asgi"
     expiry: float = 60
     group_expiry: float = 86400

@@ -6,6 +6,7 @@ This module imports neither SQLAlchemy nor Django.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,9 @@ _AUTOCOMMIT_ADVICE: Final = {
     "SQLAlchemy": "do not use the AUTOCOMMIT isolation level",
     "Django": "use it inside `transaction.atomic()`",
 }
+
+join_observers: Final[list[Callable[[str, Any], None]]] = []
+"""Each is called with an ORM's name and its sync connection, when mqlite joins that transaction."""
 
 
 class UnwrappedConnection(NamedTuple):
@@ -57,6 +61,8 @@ def unwrap_connection(
                 # Without a transaction of its own, SQLAlchemy would not commit our statements.
                 await_result(connection.begin())
             sync_connection = getattr(connection, "sync_connection", connection)
+            for observe in join_observers:
+                observe("SQLAlchemy", sync_connection)
             return UnwrappedConnection(
                 driver_connection_of(sync_connection),
                 "SQLAlchemy",
@@ -65,6 +71,8 @@ def unwrap_connection(
             )
     elif "django" in packages and hasattr(connection, "ensure_connection"):
         connection.ensure_connection()
+        for observe in join_observers:
+            observe("Django", connection)
         return UnwrappedConnection(
             strip_tracing_proxies(connection.connection), "Django", connection
         )
@@ -75,6 +83,20 @@ def driver_connection_of(connection: Any) -> Any:
     """Returns the driver's connection inside a sync SQLAlchemy `Connection`."""
     pooled = connection.connection.dbapi_connection
     return strip_tracing_proxies(getattr(pooled, "driver_connection", pooled))
+
+
+def django_connections() -> list[Any]:
+    """Returns the connections that Django has created for this thread, if the process uses it."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or "settings" not in vars(connections):
+        return []
+    return [*connections.all(initialized_only=True)]
+
+
+def is_sqlalchemy_autocommit(bind: Any) -> bool:
+    """Whether a SQLAlchemy engine or sync connection has the isolation level AUTOCOMMIT."""
+    default_level = getattr(bind.dialect, "_on_connect_isolation_level", None)
+    return bool(bind.get_execution_options().get("isolation_level", default_level) == "AUTOCOMMIT")
 
 
 def strip_tracing_proxies(connection: Any) -> Any:

@@ -6,7 +6,8 @@ One rule covers every kind. A start's declaration is
 - new, or later: what has changed in the code applies;
 - *earlier*, because the database saw it before the applied one: it may be a rollback, or an old
   worker that has restarted during a deploy. So it *waits* while a live worker has the applied one,
-  and the heartbeats of its own workers try it again.
+  and the heartbeats of its own workers try it again. A task's declaration that only adds a part,
+  such as a schedule, does not wait.
 
 `applying.py` has that rule, and lists the kinds. A `Kind` only says how to read and change what it
 declares.

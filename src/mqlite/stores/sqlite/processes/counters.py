@@ -114,6 +114,10 @@ class SharedCounters:
             record = self._records_by_key.get(key) or self._allocate_record(key)
             record[index] += counted.count
 
+    def forget_queue(self, queue_id: int) -> None:
+        """Frees this process's view of a deleted queue's record. The others can still merge it."""
+        self._records_by_key.pop(queue_id, None)
+
     def record_duration(self, kind: int, seconds: float) -> None:
         """Adds one duration to the record for this kind of storage operation."""
         record = self._records_by_key.get(~kind) or self._allocate_record(~kind)

@@ -1,0 +1,58 @@
+"""A process with nothing to do leaves the server alone, so that a serverless database can suspend."""
+
+import pytest
+
+import mqlite
+from mqlite.stores.postgres import store
+from support import postgres
+from support.patience import PATIENCE_S, eventually, start
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def url(monkeypatch):
+    monkeypatch.setattr(store, "IDLE_AFTER_S", 0.5)
+    return postgres.fresh_schema()
+
+
+@pytest.fixture
+def mq(url):
+    with mqlite.open(f"{url}&application_name=idle_sender") as mq:
+        mq.create_queue("q")
+        yield mq
+
+
+def wait_until_disconnected(url):
+    sessions = "SELECT pid FROM pg_stat_activity WHERE application_name = 'idle_sender'"
+    eventually(lambda: not postgres.rows(url, sessions))
+
+
+def test_the_next_send_sees_what_has_changed_meanwhile(url, mq):
+    mq.subscribe("orders", "first")
+    mq.publish("orders", "x")
+    mq.send("q", "x")
+    wait_until_disconnected(url)
+    with mqlite.open(url) as other:
+        other.subscribe("orders", "second")
+        other.delete_queue("q", discard_messages=True)
+    mq.publish("orders", "y")
+    assert [each.text for each in mq.peek("second")] == ["y"]
+    with pytest.raises(mqlite.NotFound):
+        mq.send("q", "y")
+
+
+def test_a_later_receiver_is_woken_and_the_process_becomes_idle_again(url, mq):
+    for text in "ab":
+        wait_until_disconnected(url)
+        receiving = start(mq.receive, "q", wait="20s")
+        with mqlite.open(url) as other:
+            other.send("q", text, delay=2)
+        [message] = receiving.result(PATIENCE_S)
+        assert message.text == text
+        message.complete()
+
+
+def test_a_process_with_a_schedule_keeps_running_it(url, mq):
+    mq.create_schedule("tick", queue="q", cron="@every 4s", body="x")
+    eventually(lambda: postgres.rows(url, "SELECT seq FROM mqlite_messages"))
