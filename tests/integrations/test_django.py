@@ -110,6 +110,13 @@ def test_the_backend_on_a_file(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("test.db*"))
 
 
+@pytest.mark.parametrize("database", ["file", pytest.param("postgres", marks=pytest.mark.slow)])
+def test_steps_in_atomic_blocks(tmp_path: Path, database: str) -> None:
+    file = SQLITE | {"TEST": {"NAME": "test.db"}}
+    write_settings(tmp_path, {"default": file if database == "file" else on_postgresql()})
+    assert "\nOK" in manage(tmp_path, "test", "--noinput", "integrations.django_step_cases").stderr
+
+
 def test_inspectdb_leaves_out_the_queue(tmp_path: Path) -> None:
     write_settings(tmp_path, {"default": SQLITE})
     assert manage(tmp_path, "migrate").returncode == 0

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
+import logging
+import secrets
 import sys
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import sentry_sdk
+from pydantic import SecretStr
+from sentry_sdk.integrations.logging import EventHandler
 
 import mqlite
 from mqlite import testing
@@ -66,7 +70,8 @@ def sentry(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> Iterator[Sentry]:
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
     assert BODY not in json.dumps([sentry.events, sentry.spans])
-    assert not [each for each in caplog.get_records("call") if each.levelname == "ERROR"]
+    errors = [each.message for each in caplog.get_records("call") if each.levelname == "ERROR"]
+    assert all(each.startswith(("job failed", "dead-lettered")) for each in errors)
 
 
 def fail(text: str) -> None:
@@ -194,3 +199,27 @@ def test_a_client_without_the_integration_gets_no_events(memory: Any, sentry: Se
     assert memory.peek("q")[0].properties == {}
     testing.drain(memory, "q", fail)
     assert sentry.events == []
+
+
+@pytest.mark.parametrize("has_integration", [True, False])
+def test_a_failed_job_is_one_event_without_its_secret(
+    sentry: Sentry, has_integration: bool
+) -> None:
+    sentry.init(*[MqliteIntegration()] * has_integration)
+    logger, handler = logging.getLogger("mqlite"), EventHandler(logging.ERROR)
+    app, token = mqlite.App(), secrets.token_hex(8)
+
+    @app.task(name="sync", retries=0)
+    def sync(token: SecretStr) -> None:
+        if has_integration:
+            sentry_sdk.add_breadcrumb(data={"url": f"/?key={token.get_secret_value()}"})
+        raise ConnectionError(f"GET /?key={token.get_secret_value()}")
+
+    logger.addHandler(handler)
+    try:
+        with testing.open_app(app), pytest.raises(mqlite.JobFailed):
+            sync.enqueue(SecretStr(token)).result()
+    finally:
+        logger.removeHandler(handler)
+    [event] = map(json.dumps, sentry.events)
+    assert ("key=**********" in event, token in event) == (True, False)

@@ -27,6 +27,7 @@ OTHER_STARTS = {
     "tasks/steps/concurrency.py": 1,
     # One call, such as closing a connection, which the next need makes again or can do without.
     "broker/requestlog.py": 1,
+    "tasks/steps/writes/marks.py": 1,
     "cli/activity/console.py": 1,
     "embedded/recent_counts.py": 1,
     "mcp/broker.py": 1,

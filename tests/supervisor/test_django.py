@@ -11,6 +11,8 @@ import pytest
 
 from support.patience import PATIENCE_S, eventually
 
+from .test_exits import stop_service
+
 SETTINGS = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["mqlite.integrations.django"]
@@ -18,7 +20,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "mq.db"
 TASKS = {"default": {"BACKEND": "mqlite.integrations.django.backend.MqliteBackend"}}
 """
 TASKS = """
-import os, sys, threading
+import os, subprocess, sys, threading
 from mqlite.integrations.django.compat import base
 
 @base.task
@@ -30,6 +32,14 @@ def fork(how):
     if not (pid := os.fork()):
         return sys.exit(0) if how == "exit" else "from the fork"
     os.waitpid(pid, 0)
+    raise ValueError("from the task")
+
+@base.task
+def convert():
+    subprocess.run(["sh", "-c", "test -e started || { touch started; exec sleep 60; }"], check=True)
+
+@base.task
+def fail():
     raise ValueError("from the task")
 """
 
@@ -67,6 +77,45 @@ def test_the_fork_of_a_task_does_not_settle_its_job(site, manage):
     manage("mqlite_worker")
     errors = [site.finished(job.id).error for job in site.mq.list_jobs()]
     assert ["from the task" in error for error in errors] == [True, True]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
+def test_a_task_whose_subprocess_dies_with_the_service_runs_again(site, manage):
+    assert manage("shell", "-c", "import tasks; tasks.convert.enqueue()").wait(PATIENCE_S) == 0
+    worker = manage("mqlite_worker")
+    eventually((site.folder / "started").exists)
+    stop_service(worker)
+    assert manage("mqlite_worker", "--until-empty").wait(PATIENCE_S) == 0
+    assert [job.state for job in site.mq.list_jobs()] == ["completed"]
+
+
+def test_a_failed_task_is_one_error(site, manage):
+    assert manage("shell", "-c", "import tasks; tasks.fail.enqueue()").wait(PATIENCE_S) == 0
+    assert manage("mqlite_worker", "--until-empty").wait(PATIENCE_S) == 0
+    assert site.log.count("ERROR") == 1
+
+
+PERIODIC = """
+from mqlite.integrations.django import task_options
+from mqlite.integrations.django.compat import base
+
+@base.task
+@task_options(cron="0 6 * * *")
+def digest(): ...
+"""
+
+
+def test_the_worker_names_a_periodic_task_that_no_module_imports(site, manage):
+    (package := site.folder / "shop/tasks").mkdir(parents=True)
+    (package / "__init__.py").write_text("from . import imported")
+    (package / "imported.py").write_text(PERIODIC)
+    (package / "forgotten.py").write_text(f"{PERIODIC}\nraise SystemExit")
+    (package / "broken.py").write_text("def (")
+    with (site.folder / "settings.py").open("a") as file:
+        file.write('INSTALLED_APPS += ["shop"]')
+    assert manage("mqlite_worker", "--until-empty").wait(PATIENCE_S) == 0
+    assert [each.name for each in site.mq.list_schedules()] == ["shop.tasks.imported.digest"]
+    assert site.log.count("has no schedule") == site.log.count("shop.tasks.forgotten.digest") == 1
 
 
 def test_a_worker_starts_while_the_file_is_locked(site, manage):

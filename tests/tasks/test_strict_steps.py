@@ -9,10 +9,8 @@ from typing import get_args
 import pytest
 
 import mqlite
-from contract.ways import World
 from mqlite import current_task, testing
 from mqlite.tasks.steps import step_warnings
-from mqlite.testing.inline import InlineRunner
 from tasks.library_errors import SECRET, Account, Quiet, Refused, throw
 
 
@@ -84,22 +82,10 @@ def test_a_step_that_succeeds_after_its_fallback_is_reported(app, caplog, flow, 
         assert len(re.findall("'card' ran again.*?'invoice'", text)) == (failures == 1)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("way", ["http", "postgres", "libsql"])
-def test_the_report_reaches_every_store(way, tmp_path, monkeypatch):
-    world, app = World(way, tmp_path / "queue.db"), mqlite.App()
-    if way == "http":
-        monkeypatch.setattr(
-            testing.apps, "InlineRunner", lambda _, handler, __: InlineRunner(world.mq, handler)
-        )
-    try:
-        with testing.open_app(app, world.handle):
-            job = enqueue(app, Shop(in_handler=False).checkout)
-            job.result()
-            assert "'invoice'" in world.mq.get_job(job.id).warning
-    finally:
-        world.close()
-        world.end()
+def test_the_report_reaches_every_store(stored_app):
+    job = enqueue(stored_app, Shop(in_handler=False).checkout)
+    job.result()
+    assert "'invoice'" in job.status().warning
 
 
 def test_the_report_is_stored_in_the_steps_transaction_and_outlasts_a_retry(tmp_path):

@@ -1,4 +1,4 @@
-"""A durable call that is discarded without `await` fails a strict job, and is shown on any other."""
+"""A durable call that is discarded without `await` fails its job, unless it may be harmless."""
 
 import asyncio
 import gc
@@ -37,12 +37,12 @@ def close_unawaited_calls():
     gc.enable()
 
 
-def assert_reported(job, strict, call):
+def assert_reported(job, fails, call):
     with suppress(mqlite.JobFailed):
         job.result()
     status = job.status()
-    assert (status.state, status.attempts) == ("failed" if strict else "completed", 1)
-    assert f"{call} was called without await" in (status.error if strict else status.warning)
+    assert (status.state, status.attempts) == ("failed" if fails else "completed", 1)
+    assert f"{call} was called without await" in (status.error if fails else status.warning)
 
 
 @pytest.mark.parametrize("strict", [False, True])
@@ -54,8 +54,19 @@ def test_a_discarded_call_is_noticed_before_the_next_step(app, method, strict):
         getattr(current_task().using(on=None), method)("approval", *ARGUMENTS[method])
         await current_task().astep("ship", shipped.append, 7)
 
-    assert_reported(enqueue(app, flow, strict_steps=strict), strict, f"{method}('approval')")
-    assert shipped == ([] if strict else [7])
+    fails = strict or method != "acheckpoint"
+    assert_reported(enqueue(app, flow, strict_steps=strict), fails, f"{method}('approval')")
+    assert shipped == ([] if fails else [7])
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_prepared_step_that_the_task_does_not_need_fails_only_a_strict_job(app, strict):
+    async def flow():
+        task = current_task()
+        prepared = {name: task.astep(name, int) for name in ("card", "invoice")}
+        await prepared["card"]
+
+    assert_reported(enqueue(app, flow, strict_steps=strict), strict, "astep('invoice')")
 
 
 @pytest.mark.parametrize("strict", [False, True])
@@ -67,7 +78,7 @@ def test_a_sync_task_without_further_steps_is_checked_when_it_returns(app, is_ke
         call = current_task().asleep("nap", 1)
         kept.extend([call] * is_kept)
 
-    assert_reported(enqueue(app, flow, strict_steps=strict), strict, "asleep('nap')")
+    assert_reported(enqueue(app, flow, strict_steps=strict), True, "asleep('nap')")
 
 
 def test_a_call_may_be_awaited_later_or_canceled(app):
@@ -102,7 +113,7 @@ def test_a_later_warning_does_not_hide_an_earlier_one(app):
             await task.astep("invoice", int)
             raise OSError
         await task.asleep("nap", 1)
-        task.asleep("forgotten", 1)
+        task.acheckpoint("forgotten", 1)
 
     job = enqueue(app, flow)
     job.result()

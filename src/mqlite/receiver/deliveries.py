@@ -128,7 +128,7 @@ class _GuardedRunner:
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
                 if claim.before_settlement:
-                    run_requests(self._inner_runner, claim.before_settlement())
+                    run_requests(self._inner_runner, claim.before_settlement(outcome))
                 response = self._inner_runner.do(request)
                 # The response is true if the message has used up its attempts, and was therefore
                 # moved to the dead-letter queue. A rejected message is always moved there.
@@ -168,7 +168,7 @@ class _AsyncGuardedRunner:
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
                 if claim.before_settlement:
-                    await run_requests_async(self._inner_runner, claim.before_settlement())
+                    await run_requests_async(self._inner_runner, claim.before_settlement(outcome))
                 response = await self._inner_runner.do(request)
                 # The response is true if the message has used up its attempts, and was therefore
                 # moved to the dead-letter queue. A rejected message is always moved there.

@@ -29,7 +29,7 @@ from mqlite.requests.events import EventReader
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.schema_option import DEFAULT_SCHEMA
+from mqlite.stores.schema_option import UNNAMED_SCHEMA
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_server_url
 from mqlite.tasks import unattended
@@ -60,7 +60,7 @@ class AppConnection:
         self,
         location: AppLocation,
         token: str = "",
-        schema: str = DEFAULT_SCHEMA,
+        schema: str = UNNAMED_SCHEMA,
         max_result_bytes: int | None = None,
     ) -> None:
         """Takes the arguments of `App` that have the same names. Raises InvalidArgument."""

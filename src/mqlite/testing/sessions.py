@@ -28,6 +28,7 @@ from mqlite.engine.activity.bulk_changes import delete_job
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.requests.base import Request, run_requests
 from mqlite.stores.transactions.orm import class_packages_of
+from mqlite.tasks.steps.writes import sqlalchemy_sessions
 from mqlite.testing.held_calls import HeldCall, HeldCallStack
 from mqlite.testing.session_inspection import (
     count_connection_savepoints,
@@ -147,6 +148,7 @@ class HeldJobs:
         if hasattr(on, "get_bind"):  # a Session
             if not on.in_transaction():
                 on.begin()  # so that a rollback or `close` has a transaction to end
+            sqlalchemy_sessions.note_joined(on)
             return self._stack_by_session.get(on) or self._watch_session(on)
         if not is_connection(on):
             raise InvalidArgument(

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import ast
+import sys
+import warnings
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 
 from django.apps import apps
@@ -54,6 +58,43 @@ def import_task_modules() -> None:
                 _log.exception(
                     "cannot import %s.tasks; its periodic tasks are not set up", app.name
                 )
+
+
+def warn_of_unimported_periodic_tasks() -> None:
+    """Reads the other modules of each `tasks` package. Importing them would start the tasks that a
+    site has disabled, and run its scripts."""
+    for app in apps.get_app_configs():
+        package = sys.modules.get(f"{app.name}.tasks")
+        for folder in getattr(package, "__path__", ()):
+            for file in sorted(Path(folder).rglob("*.py")):
+                parts = file.relative_to(folder).with_suffix("").parts
+                module = ".".join((app.name, "tasks", *parts)).removesuffix(".__init__")
+                for name in () if module in sys.modules else _find_periodic_tasks(file):
+                    _log.warning(
+                        "the periodic task %s.%s has no schedule, because its module is not imported;"
+                        " import that in %s/tasks/__init__.py",
+                        module,
+                        name,
+                        app.name.replace(".", "/"),
+                    )
+
+
+def _find_periodic_tasks(file: Path) -> list[str]:
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            tree = ast.parse(file.read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return []
+    return [
+        function.name
+        for function in ast.walk(tree)
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        and any(
+            keyword.arg in ("cron", "every") and ast.unparse(keyword.value) != "None"
+            for decorator in function.decorator_list
+            for keyword in getattr(decorator, "keywords", ())
+        )
+    ]
 
 
 _discover_aliases: Final = cache(import_task_modules)

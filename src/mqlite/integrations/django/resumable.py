@@ -10,11 +10,13 @@ Django's task classes have no methods for these features, so this module provide
 from __future__ import annotations
 
 import inspect
+from contextlib import suppress
 from typing import Any, cast
 
 from asgiref.sync import sync_to_async
 
 import mqlite
+from mqlite.integrations.django.importing import import_task
 from mqlite.requests import checks, task_facts
 
 
@@ -25,6 +27,9 @@ def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
     `mqlite.current_task().gather`.
     """
     new_job, _call = _backend_of(task)._build_job(task, args, kwargs, may_be_child=True)
+    # A task from `using` may have another queue than the one that it declares.
+    with suppress(ImportError):
+        task_facts.QUEUES[task.module_path] = import_task(task.module_path).queue_name
     return cast("mqlite.OutJob", new_job)
 
 

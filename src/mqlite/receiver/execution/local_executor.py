@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from contextvars import copy_context
@@ -219,6 +220,11 @@ class LocalExecutor:
             results = [batch.timeout_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
         for result in results:
+            if isinstance(result, SystemExit) and batch.claims[0].route:  # It comes from a task.
+                if threading.current_thread() is not threading.main_thread():
+                    continue
+                # A signal handler may have raised it. If not, a service manager must restart us.
+                result.code = result.code or 1
             # Outcomes are `Exception`s too, so only an error such as SystemExit stops the worker.
             if not isinstance(result, Exception | asyncio.CancelledError):
                 self.listener.stop_with_error(result)

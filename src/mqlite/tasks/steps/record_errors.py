@@ -7,16 +7,27 @@ Three kinds of result raise an error in the task: a timeout, a failed child job,
 value has the wrong type. Suppose that a wait times out, and the task does not catch the error.
 Every retry would read the stored timeout, and fail again. So the worker marks the record that
 caused the failure, which allows a manual retry or a new signal to replace that record. A record
-whose error the task has handled must not be marked. This module distinguishes the two cases.
+whose error the task has handled must not be marked, and neither must one whose error a fallback has
+made final. This module distinguishes these cases.
 """
 
 from __future__ import annotations
 
+import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from mqlite.receiver.outcomes import Reject
 from mqlite.types.job_steps import JobStep
+
+
+class Fallback(NamedTuple):
+    """A step or gather in the `except` or `finally` block for a record's error."""
+
+    name: str
+    may_undo: bool
+    """Whether another step has completed before it."""
 
 
 class RecordErrorTracker:
@@ -28,6 +39,10 @@ class RecordErrorTracker:
         self._error_just_raised: BaseException | None = None
         """The latest error from a record, or None if the task has since begun a step or a wait."""
         self._is_step_error = is_step_error
+        self._handled_by_async_call: dict[str, list[JobStep]] = {}
+        self._completed: set[str] = set()
+        self._fallbacks_by_record: dict[int, set[str]] = defaultdict(set)
+        self._latest_fallback_by_record: dict[int, Fallback] = {}
 
     def raise_and_remember(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
@@ -38,6 +53,37 @@ class RecordErrorTracker:
     def remember(self, errors: Sequence[BaseException], record: JobStep) -> None:
         """Remembers errors that the task gets as values, and may raise itself."""
         self._raised[record.number] = errors, record
+        self._latest_fallback_by_record.pop(record.number, None)  # That was for an earlier timeout.
+
+    def note_async_call(self, name: str) -> None:
+        """Remembers the caller's handlers for a step or gather that may run in another asyncio task."""
+        self._handled_by_async_call[name] = self.handled_by(name)
+
+    def handled_by(self, name: str) -> list[JobStep]:
+        """Returns the waits and gathers in whose errors' handlers the task has called this step."""
+        records = self._handled_by_async_call.pop(name, [])
+        if self._raised and (handled := sys.exception()) is not None:
+            records += [
+                record
+                for record, is_handled in self._classify(linked_exceptions(handled))
+                if is_handled and record.kind != "signal"
+            ]
+        return records
+
+    def note_completed(self, name: str) -> None:
+        self._completed.add(name)
+
+    def note_fallback(self, name: str, record: JobStep) -> None:
+        fallbacks = self._fallbacks_by_record[record.number]
+        fallbacks.add(name)
+        earlier = self._latest_fallback_by_record.get(record.number)
+        if not (earlier and earlier.may_undo):
+            may_undo = not self._completed <= fallbacks
+            self._latest_fallback_by_record[record.number] = Fallback(name, may_undo)
+
+    def fallback_of(self, record: JobStep) -> Fallback | None:
+        """Returns the step that has handled the record's latest error, if any."""
+        return self._latest_fallback_by_record.get(record.number)
 
     def note_task_moved_on(self) -> None:
         """Notes that the task is beginning a step or wait, and so has handled any earlier error."""
@@ -45,7 +91,9 @@ class RecordErrorTracker:
 
     def classify_records(self, attempt_error: BaseException) -> Iterator[tuple[JobStep, bool]]:
         """Yields each record that has raised an error, and whether it caused `attempt_error`."""
-        causes = self.find_causes(attempt_error)
+        return self._classify(self.find_causes(attempt_error))
+
+    def _classify(self, causes: Sequence[BaseException]) -> Iterator[tuple[JobStep, bool]]:
         for errors, record in [*self._raised.values()]:
             yield record, any(_is_same_error(cause, each) for cause in causes for each in errors)
 

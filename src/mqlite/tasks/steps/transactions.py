@@ -14,7 +14,6 @@ that runs queue operations.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -117,10 +116,8 @@ def _is_sqlalchemy_on_file(connection: Any, path: Any) -> bool:
         bind = getattr(connection, "sync_connection", connection)
     else:
         return False
-    default_level = getattr(bind.dialect, "_on_connect_isolation_level", None)
-    level = bind.get_execution_options().get("isolation_level", default_level)
     database = os.path.realpath(bind.engine.url.database or "")
-    return bool(level != "AUTOCOMMIT" and database == os.path.realpath(path))
+    return not orm.is_sqlalchemy_autocommit(bind) and database == os.path.realpath(path)
 
 
 def may_block_writes(worker_mq: Any, connection: Any) -> bool:
@@ -143,9 +140,13 @@ def caller_blocks_writes(worker_mq: Any, known: Iterable[StepTransaction]) -> bo
     return _open_mqlite_transaction(worker_mq) is not None
 
 
+def is_queue_file(worker_mq: Any, file: str) -> bool:
+    path = _sqlite_path(worker_mq)
+    return bool(path and file) and os.path.realpath(file) == os.path.realpath(path)
+
+
 def _django_holds_lock(path: Any) -> bool:
-    connections = getattr(sys.modules.get("django.db"), "connections", None)
-    if connections is None or "settings" not in vars(connections):  # Django is not in use.
+    if not (connections := orm.django_connections()):
         return False
     from mqlite.stores.sqlite.transactions import django_setup
 
@@ -154,7 +155,7 @@ def _django_holds_lock(path: Any) -> bool:
         and each.vendor == "sqlite"
         and os.path.realpath(each.settings_dict["NAME"]) == os.path.realpath(path)
         and django_setup.holds_write_lock(each)
-        for each in connections.all(initialized_only=True)
+        for each in connections
     )
 
 

@@ -1,0 +1,156 @@
+"""Enums, infinity and subclasses of times on their way to another job or a later run."""
+
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from enum import Enum, StrEnum
+from itertools import count
+from math import inf, nan
+
+import pydantic
+import pytest
+
+import mqlite
+from mqlite import current_task
+
+
+class Risk(Enum):
+    LOW = "low"
+    BLOCKED = "blocked"
+
+
+class Status(StrEnum):
+    PAID = "paid"
+
+
+@dataclass
+class Route:
+    legs: list[float]
+
+
+class Quota(pydantic.BaseModel):
+    limit: float
+    route: Route
+
+
+def declare(app, name, value, annotation=None):
+    def function():
+        return value
+
+    function.__annotations__ = {"return": annotation} if annotation else {}
+    return app.task(function, name=name)
+
+
+def read_by_parent(app, child, seen):
+    def parent():
+        seen.extend(current_task().gather("check", [child.job()]))
+
+    return app.task(parent, name="parent").enqueue()
+
+
+@pytest.mark.parametrize("value", [Risk.BLOCKED, {"risks": [Risk.BLOCKED]}])
+def test_a_parent_does_not_get_a_member_as_its_value(stored_app, value):
+    child, seen = declare(stored_app, "check", value), []
+    with pytest.raises(mqlite.JobFailed, match=r"InvalidResult.*task check .*enum"):
+        read_by_parent(stored_app, child, seen).result()
+    assert seen == []
+    assert child.enqueue().result() in ("blocked", {"risks": ["blocked"]})
+
+
+@pytest.mark.parametrize(
+    ("value", "annotation", "expected"),
+    [
+        (Risk.BLOCKED, Risk, Risk.BLOCKED),
+        (Risk.BLOCKED, str, "blocked"),
+        (Status.PAID, None, "paid"),
+        ({"limit": inf, "floor": [-inf]}, None, {"limit": inf, "floor": [-inf]}),
+        (
+            Quota(limit=inf, route=Route([1, -inf])),
+            None,
+            {"limit": inf, "route": {"legs": [1, -inf]}},
+        ),
+        (inf, float | None, inf),
+        (nan, float | None, None),
+    ],
+)
+def test_what_a_parent_gets(stored_app, value, annotation, expected):
+    child, seen = declare(stored_app, "check", value, annotation), []
+    read_by_parent(stored_app, child, seen).result()
+    assert seen == [expected] == [child.enqueue().result()]
+
+
+def test_a_step_keeps_infinity(stored_app):
+    def flow():
+        limit = current_task().step("limit", lambda: -inf)
+        current_task().sleep("nap", 1)
+        return str(limit)
+
+    assert stored_app.task(flow, name="flow").enqueue().result() == "-inf"
+
+
+def test_a_dict_for_a_model_does_not_hide_a_member(app):
+    class Report(pydantic.BaseModel):
+        details: dict
+
+    def check() -> Report:
+        return {"details": {"risk": Risk.BLOCKED}}
+
+    with pytest.raises(mqlite.JobFailed, match="InvalidResult"):
+        app.task(lambda: current_task().step("check", check), name="flow").enqueue().result()
+
+
+@pytest.mark.parametrize("stored", [Risk.BLOCKED, "blocked"])
+def test_a_checkpoint_comes_back_as_a_member_if_it_was_one(stored_app, stored):
+    seen = []
+
+    def flow():
+        task = current_task()
+        seen.append(task.restore("risk", Risk.LOW))
+        task.checkpoint("risk", stored)
+        task.sleep("nap", 1)
+
+    stored_app.task(flow, name="flow").enqueue().result()
+    assert seen == [Risk.LOW, stored]
+
+
+class Moment(datetime): ...
+
+
+class Day(date): ...
+
+
+class Span(timedelta):
+    days = 0  # pendulum redefines such attributes too.
+
+
+@pytest.mark.parametrize("is_annotated", [True, False])
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (Moment(2030, 1, 2, 3, 4, 5, 6, UTC), datetime(2030, 1, 2, 3, 4, 5, 6, UTC)),
+        (Day(2030, 1, 2), date(2030, 1, 2)),
+        (Span(hours=-30), timedelta(hours=-30)),
+    ],
+)
+def test_a_subclass_of_a_time_arrives_as_its_base_class(app, value, expected, is_annotated):
+    def echo(argument):
+        assert (type(argument), argument) == (type(expected), expected)
+        return value
+
+    kinds = dict.fromkeys(("argument", "return"), type(expected))
+    echo.__annotations__ = kinds if is_annotated else {}
+    result = app.task(echo, name="echo", retries=0).enqueue(value).result()
+    assert (type(result), result) == (type(expected), expected)
+
+
+def test_a_subclass_of_a_time_is_an_option(app):
+    task, moment = declare(app, "later", None), Moment(2090, 1, 2, tzinfo=UTC)
+    assert task.using(at=moment).enqueue().status().due_at_ms == moment.timestamp() * 1000
+    status = task.using(delay=Span(hours=30)).enqueue().status()
+    assert status.due_at_ms - status.enqueued_at_ms == 30 * 3_600_000
+
+
+def test_a_batch_stops_reading_past_its_limit(app):
+    task, numbers = declare(app, "one", None), count()
+    with pytest.raises(mqlite.MqliteError, match="jobs"):
+        app.enqueue_batch(task.job() for _ in numbers)
+    assert next(numbers) <= mqlite.types.jobs.MAX_JOBS_PER_ENQUEUE + 1
