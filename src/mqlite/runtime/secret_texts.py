@@ -58,7 +58,7 @@ class SecretTexts:
     """`mask` hides these secrets for as long as this object exists."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
-        texts = set()
+        texts: set[str] = set()
         for each in map(str.strip, secrets):
             # A library that parses a URL may decode a secret in it, or cut it at a delimiter.
             forms = [each] if "://" in each else [each, unquote(each), *re.split("[#/?]", each)]
