@@ -36,7 +36,7 @@ def url(request, tmp_path):
             yield url
     elif request.param == "pooler":
         with pooler() as url:
-            yield url
+            yield f"{url}schema=broadcasts"
     else:
         yield postgres.fresh_schema() if request.param == "postgres" else tmp_path / "mq.db"
 

@@ -15,6 +15,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
+import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
@@ -348,7 +349,9 @@ turso: {{url: "{remote.url}?authToken={remote.token}"}}
 @pytest.mark.slow
 def test_the_file_can_select_a_postgresql_database(cli: Run, write: Write) -> None:
     """Its words may hold whatever a URL has a meaning for."""
-    where = conninfo_to_dict(server())
+    where = conninfo_to_dict(server()) | {"dbname": "configured"}
+    with psycopg.connect(server(), autocommit=True) as connection:
+        connection.execute("CREATE DATABASE configured")
     file = write(f"""
 http: {{driver: Postgres}}
 sqlite: {{db_name: q.db}}

@@ -31,7 +31,8 @@ def test_a_search_warns_of_its_failing_filter(cli: Run, ok: Ok, command: tuple[s
     ok("create-queue", "q")
     ok("send", "q", "text")
     result = cli(*command, "--expr", "int(body_text) > 100")
-    assert result.err.count("warning: messages for which the filter fails are left out") == 1
+    assert result.err.count("messages for which the filter fails are left out") == 1
+    assert result.code == (command[0] == "bulk")
 
 
 def test_subscribing_with_a_filter(cli: Run, ok: Ok) -> None:
