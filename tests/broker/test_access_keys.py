@@ -207,6 +207,8 @@ def test_responses_have_the_documented_fields(url: str, clock: ManualClock) -> N
         "expires_at_ms": 0,
         "revoked_at_ms": 0,
         "queues": None,
+        "send_queues": None,
+        "listen_queues": None,
     }
     assert post(url, "ListKeys", {}).json == {"keys": [made["key"]]}
     other = {"id": "f" * 32, "name": "n", "permissions": ["manage"], "expires_at_ms": 2**53}

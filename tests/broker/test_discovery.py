@@ -126,6 +126,7 @@ ENDPOINTS = [
             "SetLimit",
             "ResetLimit",
             "UpdateJob",
+            "UpdateMessage",
         ]
     ),
     *(f"/mqlite.v1.QueueService/{name}" for name in ["ListLimits", "PauseOwnLimit", "ReportCost"]),

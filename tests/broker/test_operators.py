@@ -16,7 +16,7 @@ def test_every_change_that_needs_manage_is_logged():
     changes = [rpc for rpc in RPCS if rpc.permission in ("manage", "keys") and rpc.safety != READ]
     assert [rpc.name for rpc in changes if rpc.request_type not in LOGGED_FIELDS] == []
     for request, fields in LOGGED_FIELDS.items():
-        assert {name.split(".")[0] for name in fields.split()} <= {*request.__struct_fields__}
+        assert {name.split(".")[0] for name in fields.split()} <= {*dir(request)}
 
 
 def test_changes_are_attributed_to_the_access_keys_name(caplog):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from collections.abc import Callable
 from pathlib import Path
 
@@ -119,3 +121,34 @@ def test_the_go_broker_gets_only_its_fields_and_the_remaining_count(
     first, second = (request.body for request in broker.requests[-2:])
     assert first == {"queue": "q", "max": 5, "older_than_ms": 3_600_000}
     assert second == {"queue": "q", "max": 3, "older_than_ms": 3_600_000}
+
+
+def test_a_dead_letter_is_corrected_and_the_command_says_how_to_deliver_it(cli, ok, tmp_path):
+    result = cli("update-message", "q", "--seq", "2", "--body", "B", "--prop", "a=1,b=2")
+    assert result.out == "ok: action=update-message seq=2\n"
+    assert "mqlite redrive q --seq 2" in result.err
+    ok("redrive", "q", "--seq", "2")
+    (file := tmp_path / "body").write_bytes(b"\xff\x00")
+    result = cli("update-message", "q", "--seq", "2", "--file", str(file), "--unset", "a")
+    assert (result.code, result.err) == (0, "")
+    ok("update-message", "q", "--seq", "2", "--subject", "fixed")
+    [message] = json.loads(ok("peek", "q", "--state", "active", "--output", "json"))
+    assert (message["subject"], message["properties"]) == ("fixed", {"b": "2"})
+    assert base64.b64decode(message["body"]) == b"\xff\x00"
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (["--seq", "1"], "give at least one of --body"),
+        (["--seq", "1", "--body", "x", "--file", "y"], "not both"),
+        (["--seq", "1", "--file", "missing"], "missing"),
+        (["--seq", "9", "--body", "x"], "has no unfinished message 9"),
+        (["--body", "x"], "--seq"),
+    ],
+)
+def test_a_wrong_correction_changes_nothing(cli, ok, options, error):
+    before = ok("peek", "q", "--output", "json")
+    result = cli("update-message", "q", *options)
+    assert (result.code != 0, error in result.err) == (True, True), result.err
+    assert ok("peek", "q", "--output", "json") == before

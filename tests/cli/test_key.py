@@ -179,7 +179,7 @@ def test_invalid_arguments_create_no_key(cli: Run, words: list[str], named: str)
         (["list", "--after-id", ID, "--sort", "created_desc"], 1, "after_id must be the id"),
         (["revoke", "--id", ID], 1, f"key {ID} does not exist"),
         (["revoke"], 1, "usage: mqlite key revoke [flags] --id id; --id is required"),
-        (["create", "--name", "n"], 1, "--permissions list; --permissions is required"),
+        (["create", "--name", "n"], 1, "give --permissions, or else --send or --listen"),
         (["create", "--permissions", "send"], 1, "--name is required"),
         ([], 1, "usage: mqlite key create|list|revoke [flags]"),
         (["rotate"], 1, "usage: mqlite key create|list|revoke [flags]"),
@@ -347,8 +347,21 @@ def test_invalid_monitor_tokens_are_refused_before_the_database_is_opened(
     assert not database.exists()
 
 
-def test_a_list_of_queues_is_reported_as_one_name(cli, ok):
-    created = cli("key", "create", "--name", "n", "--permissions", "send", "--queue", "a,b")
-    assert "warning: 'a,b' is one name" in created.err
-    assert ' queues="a,b" ' in created.out
+def test_a_name_with_a_comma_is_refused_unless_such_a_queue_exists(cli, ok):
+    command = "key", "create", "--name", "n", "--permissions", "send", "--queue", "a,b"
+    ok("create-queue", "a")
+    refused = cli(*command)
+    assert (refused.code, "no queue or topic is named 'a,b'" in refused.err) == (1, True)
+    ok("create-queue", "a,b")
+    assert ' queues="a,b" ' in cli(*command).out
     assert ok("key", "list").endswith(' queues="a,b"\n')
+
+
+def test_a_key_with_a_list_for_each_right(cli, ok):
+    ok("create-queue", "out")
+    create = "key", "create", "--name", "n"
+    assert cli(*create, "--send", "out", "--send", "b.*", "--listen", "in").code == 0
+    assert ok("key", "list").endswith(" queues=out,b.*,in send=out,b.* listen=in\n")
+    assert "give --permissions, or else --send" in cli(*create).err
+    assert "replace permissions" in cli(*create, "--send", "out", "--permissions", "manage").err
+    assert ok("key", "list").count("queues=") == 1

@@ -46,6 +46,12 @@ CASES = [
     ("pause ordrs", call("pause_queue", "ordrs"), QUEUE, 1),
     ("resume ordrs", call("resume_queue", "ordrs"), QUEUE, 1),
     ("redrive ordrs", call("redrive", "ordrs"), QUEUE, 1),
+    (
+        "update-message ordrs --seq 1 --body x",
+        call("update_message", "ordrs", 1, body="x"),
+        QUEUE,
+        1,
+    ),
     ("replay ordrs --since 1h", call("replay", "ordrs", since="1h"), QUEUE, 1),
     ("erase --queue ordrs --group-id 7", call("erase", queue="ordrs", group_id="7"), QUEUE, 1),
     ("purge-dlq ordrs --all", call("purge", "ordrs"), QUEUE, 1),

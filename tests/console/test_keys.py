@@ -57,6 +57,26 @@ def test_a_key_for_named_queues_is_made_and_listed(guarded: Tab, mq: Embedded) -
     assert [key.queues for key in mq.list_keys().keys] == [("orders", "billing.*")]
 
 
+def test_a_key_with_a_list_for_each_right_is_made_and_listed(guarded, mq):
+    guarded.go("#/keys")
+    guarded.fill("Token", ADMINISTRATOR)
+    guarded.click("Sign in")
+    guarded.click("New key")
+    guarded.fill("Name", "shipping")
+    guarded.fill("Queues", "other")
+    guarded.fill("Sends only to", "shipments")
+    guarded.fill("Listens only on", "shipping\nreturns")
+    guarded.answer("Create key")
+    guarded.see("Use either this field, or the two lists below.")
+    guarded.fill("Queues", "")
+    guarded.check_looks()
+    guarded.answer("Create key")
+    guarded.answer("Done")
+    guarded.see("send: shipments; listen: shipping, returns")
+    [key] = mq.list_keys().keys
+    assert (key.send_queues, key.listen_queues) == (("shipments",), ("shipping", "returns"))
+
+
 def test_an_expiry_must_be_in_the_future_and_is_shown_on_a_phone(guarded: Tab) -> None:
     guarded.page.set_viewport_size({"width": 390, "height": 800})
     guarded.go("#/keys")

@@ -15,6 +15,7 @@ GUIDES = {
     "docs/jobs.md": Guide,
     "docs/first-queue.md": TasksModule,
     "docs/live.md": Guide,
+    "docs/operations.md": Guide,
     "docs/rate-limits.md": Guide,
     "docs/retries.md": Guide,
     "docs/schedules.md": Guide,

@@ -86,6 +86,32 @@ def test_a_redrive_says_what_the_filter_has_decided(agent: Agent, mq: Embedded) 
     assert (result["moved"], result["filtered_out"], result["filter_errors"]) == (1, 1, 1)
 
 
+def test_an_update_needs_the_whole_message_as_it_is_now(agent, mq):
+    mq.create_queue("q")
+    seq = mq.send("q", "x" * 50_000, subject="placed", properties={"tenant": "a"})
+    mq.receive("q")[0].reject()
+    update = {"queue": "q", "seq_number": seq, "body": "corrigé"}
+    [shortened] = agent.ok("peek", queue="q")["messages"]
+    [whole] = agent.ok("peek", queue="q", full=True)["messages"]
+    assert agent.call("update_message", **update).code == "invalid_argument"
+    assert agent.call("update_message", **update, expected=shortened).code == "invalid_argument"
+    agent.ok("update_message", **update, expected=whole)
+    assert agent.call("update_message", **update, expected=whole).code == "version_conflict"
+    [stored] = mq.peek("q")
+    assert (stored.text, stored.subject, stored.properties) == (
+        "corrigé",
+        "placed",
+        {"tenant": "a"},
+    )
+
+
+def test_a_key_with_a_list_for_each_right(agent):
+    lists = {"send_queues": ["out"], "listen_queues": ["in"]}
+    agent.ok("create_key", id="0" * 32, name="shipping", **lists)
+    [key] = agent.ok("list_keys")["keys"]
+    assert key.items() >= (lists | {"queues": ["out", "in"]}).items()
+
+
 def test_reject_redrive_and_purge(agent: Agent) -> None:
     agent.ok("create_queue", name="q")
     for body in "abc":

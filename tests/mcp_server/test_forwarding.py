@@ -34,6 +34,7 @@ ROUTES = {
     "peek": "QueueService/Peek",
     "failures": "QueueService/Failures",
     "stats": "QueueService/Stats",
+    "update_message": "AdminService/UpdateMessage",
     "redrive": "AdminService/Redrive",
     "purge": "AdminService/Purge",
     "enqueue": "QueueService/Enqueue",
@@ -58,6 +59,7 @@ ROUTES = {
 LEASE = {"queue": "q", "seq_number": 5, "lock_token": "t"}
 REQUESTS: dict[str, dict[str, Any]] = {
     **EXAMPLES,
+    "update_message": EXAMPLES["update_message"] | {"body": "bmV3"},
     "create_queue": {
         "name": "q",
         "config": {"kind": "queue"},

@@ -40,6 +40,10 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     ),
     "failures": (["queue", "seq_number"], []),
     "stats": (["queue"], []),
+    "update_message": (
+        ["queue", "seq_number", "expected"],
+        ["body", "subject", "properties", "unset"],
+    ),
     "redrive": (["queue"], ["max", "seq_numbers"]),
     "purge": (["queue"], ["max", "all"]),
     "enqueue": (["queue", "body"], ["id", "subject", "group_id", "delay_ms", "unique", "after"]),
@@ -87,7 +91,10 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
             "cursor",
         ],
     ),
-    "create_key": (["id", "name", "permissions"], ["expires_at_ms", "queues"]),
+    "create_key": (
+        ["id", "name"],
+        ["permissions", "expires_at_ms", "queues", "send_queues", "listen_queues"],
+    ),
     "list_keys": ([], ["after_id", "limit", "sort"]),
     "revoke_key": (["id"], []),
 }
@@ -171,6 +178,9 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
         ("bulk_step", "states"): {"type": "string", "enum": [*JOB_STATES]},
         ("create_key", "permissions"): {"type": "string", "enum": ["send", "listen", "manage"]},
         ("create_key", "queues"): {"type": "string"},
+        ("create_key", "send_queues"): {"type": "string"},
+        ("create_key", "listen_queues"): {"type": "string"},
+        ("update_message", "unset"): {"type": "string"},
         ("list_keys", "sort"): ["id_asc", "created_desc"],
     }
 
@@ -189,7 +199,7 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
                 "revoke_key",
                 "drain_worker",
                 "bulk_step",
-                *("delete_queue", "delete_subscription", "subscribe"),
+                *("delete_queue", "delete_subscription", "subscribe", "update_message"),
             },
         ),
         (

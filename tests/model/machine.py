@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 import mqlite
+from mqlite.types.messages import MessageData
 
 from . import claiming, naming, strategies as draw, sweeping
 from .beside import Beside, fields, received
@@ -190,6 +191,25 @@ class QueueMachine(Traffic, Settlement, Fanout):
             lambda: self.mq.purge(name, max_messages=limit, older_than=milliseconds(age)),
             lambda _: mqlite.MoveResult(sweeping.purge(self.world, name, limit, age)),
         )
+
+    def correct(
+        self, name: str, pick: int, state: str, changes: Any, expects: str, then_redrive: bool
+    ) -> None:
+        seq = self.seq(name, state, pick)
+        rows = self.world.queues[name].rows if name in self.world.queues else []
+        seen: Any = seq
+        for row in (each for each in rows if each.seq == seq and expects != "nothing"):
+            subject = row.subject + "?" * (expects == "outdated")
+            seen = MessageData(
+                seq_number=seq, body=bytes(row.body), subject=subject, properties=row.properties
+            )
+        self.both(
+            lambda: self.mq.update_message(name, seen, **changes),
+            lambda _: sweeping.correct(self.world, name, seq, expects == "outdated", **changes),
+            wakes_exactly=False,
+        )
+        if then_redrive:
+            self.redrive(name, "", 0, 0, None)
 
     def peek(self, name: str, pick: int, state: Any, limit: int) -> None:
         seq = self.seq(name, state or "active", pick)

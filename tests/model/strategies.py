@@ -298,6 +298,22 @@ ARGUMENTS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
         "age": st.sampled_from([0, 1, 5000]),
         "offset": offsets,
     },
+    "correct": {
+        "name": queue_names,
+        "pick": picks,
+        "state": st.sampled_from(["dead_lettered", "active", "active", "scheduled", "locked"]),
+        "changes": st.fixed_dictionaries(
+            {},
+            optional={
+                "body": bodies,
+                "subject": st.sampled_from(["", "fixed"]),
+                "properties": properties,
+                "unset": st.sampled_from([["k"], ["large"]]),
+            },
+        ),
+        "expects": st.sampled_from(["nothing", "current", "current", "outdated"]),
+        "then_redrive": st.booleans(),
+    },
     "peek": {
         "name": queue_names,
         "pick": picks,
@@ -332,6 +348,7 @@ _OFTEN = {
     "publish": 4,
     "deliver": 5,
     "track": 8,
+    "correct": 4,
 }
 _SOMETIMES = {"receive": 3, "time_passes": 3, "send_batch": 3, "settle_again": 3, "redrive": 3}
 ACTIONS = [name for name in ARGUMENTS for _ in range((_OFTEN | _SOMETIMES).get(name, 2))]

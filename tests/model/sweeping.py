@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import takewhile
+from typing import Any
 
 from .sending import finish
 from .world import KEY_RETAINED_MS, LIVE, Queue, Refused, Row, World
@@ -213,3 +214,21 @@ def _meant(world: World, queue: Queue, limit: int, older_than_ms: int) -> list[R
     if older_than_ms:
         dead = [row for row in dead if row.enqueued_at < world.now - older_than_ms]
     return dead[: limit or None]
+
+
+def correct(world: World, name: str, seq: int, is_outdated: bool, **changes: Any) -> None:
+    """Only this queue's copy changes, and only in the given parts."""
+    properties, unset = changes.get("properties", {}), changes.get("unset", [])
+    if not ({"body", "subject"} & {*changes} or properties or unset) or {*properties} & {*unset}:
+        raise Refused("InvalidArgument")
+    row = next((each for each in world.queue(name).rows if each.seq == seq), None)
+    if row is None:
+        raise Refused("NotFound")
+    if row.state == "locked":
+        raise Refused("InvalidArgument")
+    if is_outdated:
+        raise Refused("VersionConflict")
+    if len(changes.get("body", b"")) > world.max_bytes:
+        raise Refused("MessageTooLarge")
+    row.body, row.subject = changes.get("body", row.body), changes.get("subject", row.subject)
+    row.properties = {k: v for k, v in (row.properties | properties).items() if k not in unset}

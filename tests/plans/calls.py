@@ -136,6 +136,14 @@ def settlements(mq, name):
     mq.do(sending.Send(queue=name + "-totals", messages=[mqlite.message()], discard_on_expire=True))
     for dry_run in False, False, True:
         mq.redrive(name + "-large", dry_run=dry_run)
+    mq.publish(name + "-totals", json={"total": 2}, idempotency_key=name)
+    mq.update_message(name + "-large", mq.peek(name + "-large", state="active")[-1], subject="s")
+    app = mqlite.App(mq)
+    app.task(lambda job: None, name=name + "-alert", queue=name + "-alerts")
+    app.subscriber(name + "-alerting", name + "-failing", on_failure=name + "-alert")(print)
+    app.prepare()
+    mq.publish(name + "-alerting", "x", group_id="g")
+    take(mq, name + "-failing").reject()
     finish(mq)
     finish(mq, "strict")
 
@@ -401,6 +409,8 @@ def administration(mq, name):
     mq.resume_topic("news")
     mq.update_queue("imports", lock_duration="1m")
     mq.revoke_key(mq.create_key(name.encode().hex()[-32:], name=name, permissions=["send"]).key.id)
+    mq.create_queue(name + ",")
+    mq.create_key(name.encode().hex()[-31:] + "0", name=name, send_queues=[name + ","])
     mq.list_keys()
     mq.list_queues()
     mq.list_topics()

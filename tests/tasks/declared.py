@@ -2,6 +2,9 @@
 
 from typing import assert_type
 
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
 import mqlite
 
 app = mqlite.App("jobs.db", retries=1)
@@ -50,3 +53,9 @@ async def calls() -> None:
     bare.using(dealy="1h")  # error
     await fetch.aenqueue("u", delay="1h")  # error
     app.task(retries="3")  # error
+
+
+async def views(session: Session, async_session: AsyncSession) -> None:
+    assert_type(app.outbox(session).publish("orders", json=1).message_id, str)
+    assert_type((await app.outbox(async_session).publish("orders", json=1)).message_id, str)
+    app.outbox(async_session).publish("orders", json=1).message_id.upper()  # error

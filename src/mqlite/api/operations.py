@@ -284,6 +284,7 @@ class BaseMQ(TransactionOperations, BaseHandle):
     deliver_now = make_sync_method(sending.deliver_now)
     redrive = make_sync_method(deadletters.redrive)
     purge = make_sync_method(deadletters.purge)
+    update_message = make_sync_method(deadletters.update_message)
 
     list_workers = make_sync_method(activity.list_workers)
     drain_worker = make_sync_method(activity.drain_worker)
@@ -451,6 +452,7 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     deliver_now = make_async_method(sending.deliver_now)
     redrive = make_async_method(deadletters.redrive)
     purge = make_async_method(deadletters.purge)
+    update_message = make_async_method(deadletters.update_message)
 
     list_workers = make_async_method(activity.list_workers)
     drain_worker = make_async_method(activity.drain_worker)

@@ -39,7 +39,7 @@ _MAX_DATETIME_MS: Final = 253_402_300_799_999
     help="Create an access key, and print its secret token: it cannot be shown again.",
 )
 @option("--name", required=True, help="what it is for; need not be unique")
-@option("--permissions", required=True, metavar="list", help="send, listen, send,listen, or manage")
+@option("--permissions", metavar="list", help="send, listen, send,listen, or manage")
 @option(
     "--queue",
     "queues",
@@ -47,6 +47,13 @@ _MAX_DATETIME_MS: Final = 253_402_300_799_999
     metavar="queue",
     help="allow only messages of this queue or topic, or of a prefix*; may be repeated",
 )
+@option(
+    "--send",
+    multiple=True,
+    metavar="queue",
+    help="instead of --permissions and --queue: where it may send; may be repeated",
+)
+@option("--listen", multiple=True, metavar="queue", help="likewise, where it may receive")
 @option("--id", "id_", metavar="id", help="its public id (default: a new one)")
 @option("--expires", metavar="time", help="RFC 3339 time, or a duration from now (default: never)")
 @option(
@@ -55,12 +62,16 @@ _MAX_DATETIME_MS: Final = 253_402_300_799_999
 def create(
     session: CommandSession,
     name: str,
-    permissions: str,
+    permissions: str | None,
     queues: Sequence[str],
+    send: Sequence[str],
+    listen: Sequence[str],
     id_: str | None,
     expires: str | None,
     expires_at_ms: int | None,
 ) -> None:
+    if permissions is None and not (send or listen):
+        raise CommandError("give --permissions, or else --send or --listen")
     if not streams.is_stdout_connected():
         raise CommandError(
             "standard output is closed or the null device, so the token would be lost; no key "
@@ -68,18 +79,18 @@ def create(
         )
     id_ = generate_key_id() if id_ is None else id_
     # The engine validates the permissions, so unknown ones are passed on unchanged.
-    permission_names = cast("list[Permission]", [word.strip() for word in permissions.split(",")])
+    words = [] if permissions is None else permissions.split(",")
     expiry = _expiry(expires, expires_at_ms)
     with session.connect() as mq, _add_key_id_to_errors(id_):
         created = mq.create_key(
-            id_, name=name, permissions=permission_names, expires_at=expiry, queues=queues or None
+            id_,
+            name=name,
+            permissions=cast("list[Permission]", [word.strip() for word in words]),
+            expires_at=expiry,
+            queues=queues or None,
+            send_queues=send or None,
+            listen_queues=listen or None,
         )
-    for queue in queues:
-        if "," in queue:
-            streams.warn(
-                f"{queue!r} is one name, with a comma in it; if you meant several queues, revoke the"
-                f" key {id_}, and repeat --queue for each"
-            )
     try:
         _show_created(session.out, created)
         # Flush now, so that a write error is raised here, where the key's id can be added to it.
@@ -153,10 +164,12 @@ def list_keys(session: CommandSession, after_id: str, limit: int, sort: KeySort 
 
 
 def _queues_field(key: AccessKey) -> str:
-    if key.queues is None:
-        return ""
-    names = (quote(name) if "," in name else format_value(name) for name in key.queues)
-    return f" queues={','.join(names)}"
+    lists = {"queues": key.queues, "send": key.send_queues, "listen": key.listen_queues}
+    return "".join(
+        f" {field}={','.join(quote(name) if ',' in name else format_value(name) for name in names)}"
+        for field, names in lists.items()
+        if names is not None
+    )
 
 
 def _key_line(key: AccessKey) -> str:

@@ -302,14 +302,16 @@ class AppConnection:
             await run_requests_async(creator, _create_queues_for_jobs(request.jobs, queue_names))
         return await handle.do(request)
 
-    def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
-        """Runs a request that sends a signal to a job, inside the user's transaction."""
-        return run_requests(self._handle_in_transaction(transaction), request)
+    def do_in_transaction(self, request: Request[T], transaction: Any) -> T:
+        """Runs a request inside the user's transaction. The caller traces it."""
+        result: T = self._handle_in_transaction(transaction).do(request)
+        return result
 
-    async def signal_in_transaction_async(self, request: Request[Job], transaction: Any) -> Job:
+    async def do_in_transaction_async(self, request: Request[T], transaction: Any) -> T:
         if is_postgres_connection(transaction):
             await self.async_handle()  # opens `mq` in a thread, or the next call would block
-        return await run_requests_async(self._handle_in_transaction(transaction), request)
+        result: T = await self._handle_in_transaction(transaction).do(request)
+        return result
 
     def _handle_in_transaction(self, transaction: Any) -> Any:
         """Returns a handle whose requests run inside the user's transaction.

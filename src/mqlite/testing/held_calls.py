@@ -10,17 +10,21 @@ from contextlib import suppress
 from typing import Any
 
 from mqlite.errors import LockLost, NotFound
-from mqlite.requests.base import Request, run_requests
+from mqlite.requests.base import Request
 from mqlite.types.jobs import Job, OutJob
 
 
 class HeldCall:
-    """One call that was held back. An enqueue call has `jobs`. A call that signals a job, or saves
-    a job's progress, has a `request` instead."""
+    """One call that was held back. An enqueue call has `jobs`, and any other a `request`."""
 
     def __init__(self, jobs: list[OutJob], request: Request[Any] | None = None) -> None:
         self.jobs = jobs
         self.request = request
+        self.message_keys: set[str] | None = None
+        """For a send or publish, the idempotency keys and message ids that it has."""
+        if (messages := getattr(request, "messages", None)) is not None:
+            keys = (getattr(each, "idempotency_key", "") or each.message_id for each in messages)
+            self.message_keys = {*filter(None, keys)}
         self.is_sent = False
         self.enqueued_ids: list[str] = []
         """The ids of the jobs that sending this call created."""
@@ -31,7 +35,7 @@ class HeldCall:
             enqueued: list[Job] = target.enqueue_batch(self.jobs)
             return enqueued
         with suppress(NotFound, LockLost):  # the job or its attempt ended before the commit
-            run_requests(target, self.request)
+            target.do(self.request)
         return []
 
 
@@ -41,6 +45,7 @@ class HeldCallStack:
     def __init__(self, open_savepoints: int, fixture_connection: Any = None) -> None:
         self._levels: list[list[HeldCall]] = [[] for _ in range(open_savepoints + 1)]
         """The calls of the transaction itself, followed by those of each open savepoint."""
+        self._used_keys: set[str] = set()
         self.fixture_connection = fixture_connection
         """The connection to which a test fixture has bound the session, in order to roll everything
         back after the test. None if there is no such fixture."""
@@ -48,7 +53,16 @@ class HeldCallStack:
     def all_calls(self) -> list[HeldCall]:
         return [call for level in self._levels for call in level]
 
+    def calls_that_affect(self, new: HeldCall) -> list[HeldCall]:
+        """Only a message with the same key affects a send. Repeating all would take quadratic time."""
+        if (keys := new.message_keys) is None:
+            return self.all_calls()
+        if keys.isdisjoint(self._used_keys):
+            return []
+        return [call for call in self.all_calls() if not keys.isdisjoint(call.message_keys or ())]
+
     def add(self, call: HeldCall) -> None:
+        self._used_keys.update(call.message_keys or ())
         self._levels[-1].append(call)
 
     def push_savepoint(self) -> None:

@@ -21,12 +21,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from mqlite.embedded import Embedded
 from mqlite.engine.activity.bulk_changes import delete_job
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.requests.base import Request, run_requests
+from mqlite.requests.base import Request
+from mqlite.requests.jobs import Enqueue
 from mqlite.stores.transactions.orm import class_packages_of
 from mqlite.tasks.steps.writes import sqlalchemy_sessions
 from mqlite.testing.held_calls import HeldCall, HeldCallStack
@@ -105,16 +106,18 @@ class HeldJobs:
         return enqueued
 
     def hold_request(self, on: Any, request: Request[T]) -> T:
-        """Holds a call that signals a job or saves a job's progress. As in `hold_jobs`, the result
-        or error comes from a trial transaction."""
-        stack = self._stack_of(sync_session_or_connection(on))
+        """Holds any call, such as a signal or a publish. As in `hold_jobs`, the result or error
+        comes from a trial transaction."""
+        if isinstance(request, Enqueue):
+            return cast(T, self.hold_jobs(on, request.jobs))
+        stack, new = self._stack_of(sync_session_or_connection(on)), HeldCall([], request)
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
-            for call in stack.all_calls():
+            for call in stack.calls_that_affect(new):
                 if not call.is_sent:
                     call.run_on(trial)
-            result = run_requests(trial, request)
+            result: T = trial.do(request)
             raise _RollBackTrial
-        stack.add(HeldCall(jobs=[], request=request))
+        stack.add(new)
         return result
 
     def send_calls_early(self) -> None:

@@ -11,6 +11,8 @@ from mqlite.types.schedules import ScheduleConfig
 
 DeclarationKind = Literal["subscription", "queue", "task", "cron"]
 Values = dict[str, Any]
+ON_FAILURE: Final = "on_failure"
+"""The key of a subscriber's `FailureHandler` in its values, next to its filter and settings."""
 PERMISSIONS: Final = frozenset(("send", "listen", "manage"))
 
 

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from mqlite.types.messages import ENVELOPE_PROPERTY as ENVELOPE_PROPERTY
+
 ROUTES_KEY: Final = "kombu/routing"
 """The key of `CeleryRoutes` in mqlite's key-value store, which also holds the keys below."""
 QUEUE_IN_USE_KEY_PREFIX: Final = "kombu/in-use/"
@@ -19,8 +21,6 @@ digest of the queue's name."""
 HASHED_RESULT_KEY_PREFIX: Final = "celery-"
 """A result backend key that is too long or not printable is replaced by this prefix plus its
 digest."""
-ENVELOPE_PROPERTY: Final = "kombu"
-"""The property that holds the encoding, headers and properties of the kombu message."""
 
 
 class ExchangeBinding(NamedTuple):

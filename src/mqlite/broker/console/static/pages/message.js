@@ -4,6 +4,7 @@ import { request } from "../api.js";
 import { timeline } from "../attempts.js";
 import { body, labels } from "../content.js";
 import { h } from "../dom.js";
+import { edit, editLabel } from "../editing.js";
 import { count, time } from "../format.js";
 import { jobLink } from "../jobs.js";
 import { lookUp, messageActions, messageBadge, why } from "../messages.js";
@@ -35,6 +36,7 @@ export const message = {
       heading(
         `Message ${number}`,
         message.state === "deferred" && !["blocked", "limited"].includes(message.hold.reason) && h("button.changes", { type: "button", onclick: undefer }, "Receive"),
+        !message.job_id && message.state !== "locked" && !message.properties?.kombu && h("button.changes", { type: "button", onclick: () => edit(queue, message.seq_number) }, editLabel(message)),
         messageActions(queue, [message]),
         (!message.sensitive || page.part("body").revealed) && h("button.changes", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
       ),
