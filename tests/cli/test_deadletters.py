@@ -129,7 +129,7 @@ def test_a_dead_letter_is_corrected_and_the_command_says_how_to_deliver_it(cli, 
     assert "mqlite redrive q --seq 2" in result.err
     ok("redrive", "q", "--seq", "2")
     (file := tmp_path / "body").write_bytes(b"\xff\x00")
-    result = cli("update-message", "q", "--seq", "2", "--file", str(file), "--unset", "a")
+    result = cli("update-message", "q", "--seq", "2", "--file", str(file), "--unset", "c,a")
     assert (result.code, result.err) == (0, "")
     ok("update-message", "q", "--seq", "2", "--subject", "fixed")
     [message] = json.loads(ok("peek", "q", "--state", "active", "--output", "json"))
@@ -145,6 +145,7 @@ def test_a_dead_letter_is_corrected_and_the_command_says_how_to_deliver_it(cli, 
         (["--seq", "1", "--file", "missing"], "missing"),
         (["--seq", "9", "--body", "x"], "has no unfinished message 9"),
         (["--body", "x"], "--seq"),
+        (["--seq", "2", "--seq", "1", "--body", "x"], "only once"),
     ],
 )
 def test_a_wrong_correction_changes_nothing(cli, ok, options, error):
@@ -152,3 +153,15 @@ def test_a_wrong_correction_changes_nothing(cli, ok, options, error):
     result = cli("update-message", "q", *options)
     assert (result.code != 0, error in result.err) == (True, True), result.err
     assert ok("peek", "q", "--output", "json") == before
+
+
+@pytest.mark.parametrize("text", ["", "{order: 7}", '{"order": 7,}'])
+def test_a_body_of_json_is_replaced_only_by_json(cli, ok, tmp_path, text):
+    ok("send", "other", "[1]", "--content-type", "application/json")
+    (file := tmp_path / "body").write_text(text)
+    command = "update-message", "other", "--seq", "4", "--file", str(file)
+    assert "the new body is not JSON" in cli(*command).err
+    assert "[1]" in ok("peek", "other")
+    file.write_text("[2]\n", encoding="utf-16")
+    ok(*command)
+    assert "[2]" in ok("peek", "other")

@@ -79,7 +79,7 @@ def test_a_truncated_message_is_not_written_back(mq):
     mq.create_queue("q")
     mq.send("q", LARGE)
     [start] = mq.peek("q", body_bytes=10)
-    with pytest.raises(VersionConflict, match="only in part"):
+    with pytest.raises(VersionConflict, match="truncated"):
         mq.update_message("q", start, body=start.body.upper())
     assert drain(mq, "q") == [LARGE]
 
@@ -134,6 +134,8 @@ def test_messages_that_cannot_be_corrected(mq):
     mq.create_queue("q")
     mq.create_queue("other")
     seq = mq.send("q", "x")
+    with pytest.raises(InvalidArgument, match="one message from peek"):
+        mq.update_message("q", mq.peek("q"), body="y")
     with pytest.raises(NotFound):
         mq.update_message("other", seq, body="y")
     [held] = mq.receive("q")

@@ -6,8 +6,10 @@ import pytest
 
 import mqlite
 from mqlite import InvalidArgument
+from mqlite.engine.activity import stored_copies
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
+from support.patience import start
 
 
 @pytest.fixture
@@ -158,6 +160,34 @@ def test_an_erasure_finds_the_alerts_of_its_messages(world, mq, selection, stage
     assert not mq.erase(**selection).left
     world.later(1000)
     assert [job.properties for job in mq.list_jobs()] == [{"customer": "bob"}]
+
+
+@pytest.mark.parametrize("stage", ["call", "waiting", "completed"])
+@pytest.mark.parametrize("queue", ["", "orders"])
+def test_an_erasure_by_a_corrected_property_finds_the_earlier_alert(world, mq, stage, queue):
+    build(mq, on_failure="alert").prepare()
+    seq, _ = (fail(mq, properties={"customer": "typo", "region": "eu"}) for _ in range(2))
+    if stage != "call":
+        world.later(1000) if stage == "waiting" else new_alerts(world)
+    mq.update_message("billing", seq, properties={"customer": "ada"})
+    scope = {"queue": queue} if queue else {}
+    assert not mq.erase(properties={"customer": "ada", "region": "eu"}, **scope).left
+    world.later(1000)
+    assert (len(mq.list_jobs()), mq.stats("billing").dead_lettered) == (1, 1)
+
+
+def test_an_alert_that_is_enqueued_during_an_erasure_counts_once(world, mq, monkeypatch):
+    build(mq, on_failure="alert").prepare()
+    fail(mq, group_id="ada")
+    delete = stored_copies.delete_cancel_calls
+
+    def delete_after_maintenance(keys):
+        start(world.maintain).result()
+        return delete(keys)
+
+    monkeypatch.setattr(stored_copies, "delete_cancel_calls", delete_after_maintenance)
+    assert mq.erase(queue="billing", group_id="ada").counts["default"] == {"jobs": 1}
+    assert mq.list_jobs() == []
 
 
 def test_handlers_that_are_refused(mq):

@@ -143,7 +143,8 @@ def settlements(mq, name):
     app.subscriber(name + "-alerting", name + "-failing", on_failure=name + "-alert")(print)
     app.prepare()
     mq.publish(name + "-alerting", "x", group_id="g")
-    take(mq, name + "-failing").reject()
+    (failed := take(mq, name + "-failing")).reject()
+    mq.update_message(name + "-failing", failed.seq_number, properties={"tenant": name})
     finish(mq)
     finish(mq, "strict")
 

@@ -17,6 +17,7 @@ from mqlite.engine.effects import MessagesReady
 from mqlite.engine.messages import filter_errors, send
 from mqlite.engine.operations import Tx, operation
 from mqlite.engine.state import topic_history
+from mqlite.engine.state.jobs import failure_calls
 from mqlite.engine.statements import Sql
 from mqlite.errors import InvalidArgument, NotFound, Unavailable, VersionConflict
 from mqlite.runtime.quoting import quote_name
@@ -70,7 +71,8 @@ def update_message(
         raise InvalidArgument(f"message {seq} cannot be updated: {refusal}")
     if expected not in (None, MessageContent.of(old)):
         raise VersionConflict(
-            f"message {seq} has changed since it was read, or was read only in part; read it again"
+            f"message {seq} has changed since it was read, or your copy is truncated or edited;"
+            " read it again, and pass it unchanged"
         )
     new = replace(
         old,
@@ -94,6 +96,8 @@ def update_message(
         body=stored_body,
     )
     content.delete_unreferenced_payloads(tx, [old_payload_id])
+    if queue.kind == "subscription":
+        failure_calls.add_properties(tx, queue, seq, properties)
     if old.state == "active":  # A claim may have skipped the locked row.
         tx.emit(MessagesReady(queue.id, 1))
 
