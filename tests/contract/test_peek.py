@@ -169,7 +169,14 @@ def test_a_bulk_action_fails_at_its_end_if_its_filter_has(
     if target == "q":
         assert len(mq.peek("q")) == (2 if dry_run else 1)
     # A message that lacks the value is a mismatch.
-    assert mq.delete_matching(queue=target, expr="body_json.weight > 100") == 0
+    assert mq.delete_matching(**selection | {"expr": "body_json.weight > 100"}) == 0
+
+
+def test_a_delete_from_all_queues_fails_if_its_filter_has_in_a_history(mq):
+    mq.create_topic("topic", retain="1d")
+    mq.send("topic", json={"total": "500"}, properties={"tenant": "a"})
+    with pytest.raises(mqlite.InvalidArgument, match=r"incomplete: .*string > int"):
+        mq.delete_matching(properties={"tenant": "a"}, expr="body_json.total > 100")
 
 
 def test_a_bounded_search_reports_where_to_continue(

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from mqlite.engine.admin import retaining
 from mqlite.engine.messages.views import browse
 from mqlite.engine.operations import TransactionPlan
@@ -53,6 +55,8 @@ def erase_next_page(
         warning = f"the history of topic {name!r} keeps matching messages; erase removes them"
     cursor = f"history:{id_}:{number}" if number else f"history:{others[0][0]}:0" if others else ""
     progress = BulkProgress(examined=page.examined, count=count, cursor=cursor, warning=warning)
+    if erases and page.warning:  # The filter has failed for a possible match.
+        progress = replace(progress, left=(page.warning,))
     return progress, not (cursor or request.queue)
 
 
