@@ -326,10 +326,11 @@ class Cases(SimpleTestCase):
         self.mq.deliver_now("default", [self.mq.get_job(result.id).seq_number])
         assert (self.worked(result).status, seen) == ("FAILED", ["charged"])
 
-    def test_a_warning_is_stored_before_the_job_completes(self) -> None:
+    def test_a_forgotten_await_fails_the_job(self) -> None:
         with pytest.warns(RuntimeWarning, match="never awaited"):
             result = self.worked(forget_await.enqueue())
-        assert "asleep('nap')" in self.mq.get_job(result.id).warning
+        assert result.status == "FAILED"
+        assert "NeverAwaited: asleep('nap')" in self.mq.get_job(result.id).error
 
     def test_invalid_properties_fail_the_system_check(self) -> None:
         for value in ("nowhere.function", "", {"tenant": "acme"}, asyncio.sleep):

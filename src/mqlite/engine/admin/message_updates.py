@@ -66,7 +66,8 @@ def update_message(
     if not tx.query(LOCK, (seq, queue.id)):
         raise NotFound(f"queue {quote_name(queue_name)} has no unfinished message {seq}")
     [row] = tx.query(SELECT, (seq,))
-    old, old_payload_id = columns.message_from_row(row), row[-1]
+    *_, old_payload_id = row
+    old = columns.message_from_row(row)
     if refusal := _find_refusal(tx, queue, old, old_payload_id):
         raise InvalidArgument(f"message {seq} cannot be updated: {refusal}")
     if expected not in (None, MessageContent.of(old)):

@@ -16,7 +16,6 @@ from typing import Any, cast
 from asgiref.sync import sync_to_async
 
 import mqlite
-from mqlite.integrations.django.importing import import_task
 from mqlite.requests import checks, task_facts
 
 
@@ -26,6 +25,9 @@ def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
     To run such jobs as children of the current job, pass a list of them to
     `mqlite.current_task().gather`.
     """
+    # The channel layer imports this package, and must work without Django's task framework.
+    from mqlite.integrations.django.importing import import_task
+
     new_job, _call = _backend_of(task)._build_job(task, args, kwargs, may_be_child=True)
     # A task from `using` may have another queue than the one that it declares.
     with suppress(ImportError):
