@@ -31,7 +31,7 @@ def note_signal() -> None:
 
 
 def has_caused(errors: Iterable[BaseException]) -> bool:
-    """Whether this process was told to stop, and one of the errors reports a dead process."""
+    """Whether this process has received a stop signal, and an error reports a dead subprocess."""
     if not _is_child:
         return False
     failed_call = getattr(sys.modules.get("subprocess"), "CalledProcessError", ())
