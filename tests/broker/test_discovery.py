@@ -111,6 +111,7 @@ ENDPOINTS = [
             "ReadHistory",
             "SaveStepErrors",
             "ConfirmSteps",
+            "GiveBackFailures",
         ]
     ),
     *(

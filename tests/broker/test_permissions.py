@@ -53,7 +53,7 @@ NEEDED: Final = {
         "ReportProgress",
         "ReportCost",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
-        "ConfirmSteps",
+        *("ConfirmSteps", "GiveBackFailures"),
         *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
         *("CheckSubscription", "HasSuccessors", "ListPausedProperties", "SaveEvents"),
         "GetTimeline",

@@ -76,3 +76,48 @@ def test_one_request_gets_past_more_children_than_it_may_read(mq, monkeypatch):
     mq.do(Gather(**lease(mq), name="pages", jobs=[mqlite.job("q") for _ in range(40)]))
     page = mq.do(FindJobs(without_parent=True, limit=2))
     assert ([job.id for job in page.jobs], page.next_before_seq) == (["parent"], 0)
+
+
+def test_jobs_are_listed_by_the_signal_that_they_await(mq, clock):
+    mq.create_queue("q")
+    waits = [("wait", "approved", 0), ("wait", "paid", 0), ("wait", "approved", 9000)] * 3
+    for number, (kind, name, after_ms) in enumerate([*waits, ("sleep", "approved", 9000)]):
+        mq.enqueue("q", id=str(number), subject="even" if number % 2 == 0 else "odd")
+        mq.do(Park(**lease(mq), kind=kind, name=name, after_ms=after_ms))
+    mq.cancel_job("6")
+    mq.signal_job("5", "approved")
+    assert [job.id for job in mq.list_jobs(awaiting="approved")] == ["8", "3", "2", "0"]
+    assert find(mq, awaiting="approved", task="even") == ["8", "2", "0"]
+    mq.do(Park(**lease(mq), kind="wait", name="paid"))
+    assert [job.id for job in mq.find_jobs(awaiting="paid").jobs] == ["7", "5", "4", "1"]
+    clock.advance(9000)
+    assert len(mq.receive("q", max_messages=9)) == 3
+    assert find(mq, awaiting="approved") == ["3", "0"]
+    assert mq.list_jobs(awaiting="other") == []
+
+
+def test_a_listing_by_signal_does_not_read_the_other_waiting_jobs(mq):
+    mq.create_queue("q")
+    mq.enqueue_batch(mqlite.job("q", id=str(number)) for number in range(60))
+    for message in mq.receive("q", max_messages=60):
+        name = "rare" if message.job_id in ("0", "1") else "common"
+        mq.do(Park("q", *message.lease, kind="wait", name=name))
+    page = mq.find_jobs(awaiting="rare")
+    assert (len(page.jobs), page.examined) == (2, 2)
+
+
+def test_a_parent_counts_the_children_of_all_its_gathers(mq):
+    mq.create_queue("q")
+    mq.enqueue("q", id="parent")
+    assert mq.get_job("parent").children == {}
+    mq.do(Gather(**lease(mq), name="first", jobs=[mqlite.job("q")]))
+    mq.receive("q")[0].complete()
+    children = [*(mqlite.job("q") for _ in range(4)), mqlite.job("q", delay="1h")]
+    mq.do(Gather(**lease(mq), name="second", jobs=children))
+    done, failed, _ = mq.receive("q", max_messages=3)
+    done.complete()
+    failed.reject()
+    job = mq.get_job("parent")
+    assert job.children == {"scheduled": 1, "queued": 1, "running": 1, "completed": 2, "failed": 1}
+    assert job.waiting_for == 3
+    assert mq.list_jobs(state="blocked")[0].children == {}

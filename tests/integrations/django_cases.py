@@ -78,6 +78,21 @@ def report(ending: str, text: str) -> None:
 
 
 @base.task
+@task_options(retries=2, backoff=0, retries_per_step=True)
+def hiccup(rows: int) -> None:
+    def call(name: str) -> None:
+        seen.append(name)
+        if seen.count(name) == 1:
+            raise KeyError(name)
+
+    for name in "abcd":
+        mqlite.current_task().step(name, call, name)
+    later = note.using(run_after=timezone.now() + timedelta(hours=1))
+    calls = [job(give_up), *(job(later) for _ in range(rows))]
+    mqlite.current_task().gather("rows", calls, fail_fast=True)
+
+
+@base.task
 def give_up() -> None:
     raise mqlite.Reject("Hopeless")
 
@@ -325,6 +340,22 @@ class Cases(SimpleTestCase):
         result = self.worked(pay.enqueue())
         self.mq.deliver_now("default", [self.mq.get_job(result.id).seq_number])
         assert (self.worked(result).status, seen) == ("FAILED", ["charged"])
+
+    def test_steps_have_their_own_attempts_and_a_gather_fails_fast(self) -> None:
+        result = self.worked(hiccup.enqueue(3))
+        assert (result.status, seen) == ("FAILED", [*"aabbccdd"])
+        assert self.mq.get_job(result.id).children == {"failed": 1, "canceled": 3}
+
+    def test_a_stranded_job_is_named_and_an_update_checks_its_names(self) -> None:
+        self.worked(give_up.enqueue())
+        waiting = fail.using(run_after=timezone.now() + timedelta(hours=1)).enqueue(count=3)
+        with task_backends["default"].open() as mq, self.assertLogs("mqlite.receiver") as logs:
+            mq.workers.prepare(mq)
+        assert (
+            f"{waiting.id!r}: task {fail.module_path!r} has no parameter 'count'" in logs.output[0]
+        )
+        with pytest.raises(mqlite.InvalidArgument, match=r"'tmies' \(it has times, text\)"):
+            self.mq.update_job(waiting.id, kwargs={"tmies": 3})
 
     def test_a_forgotten_await_fails_the_job(self) -> None:
         with pytest.warns(RuntimeWarning, match="never awaited"):

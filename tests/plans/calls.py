@@ -236,8 +236,10 @@ def workflows(mq, name):
     mq.do(resumable.SaveCheckpoint(**lease, kind="step", name="a"))
     mq.do(resumable.SaveStepErrors(**lease))
     mq.do(resumable.ConfirmSteps(**lease, names=["a"]))
+    mq.do(resumable.GiveBackFailures(**lease, step="a", total=1))
     mq.do(events.SaveEvents(**lease, run_id=1, attempt=1, events=[NewEvent(msgspec.Raw(b"1"))]))
     mq.do(resumable.Park(**lease, kind="wait", name="go"))
+    mq.list_jobs(awaiting="go")
     mq.signal_job(job, "go")
     pages = [mqlite.job("own", id=name + page) for page in "ab"]
     mq.do(resumable.Gather(**lease_of(take(mq)), name="pages", jobs=pages))

@@ -43,6 +43,7 @@ async def calls() -> None:
         task.gather("all", [bare.job("a")], return_exceptions=True), list[int | mqlite.JobFailed]
     )
     assert_type(await task.agather("all", [bare.job("a")], return_exceptions=False), list[int])
+    task.gather("chains", [mqlite.chain(bare.job("a"), fetch.job("u"))], fail_fast=True)
     task.gather("chain", mqlite.chain(bare.job("a"), fetch.job("u")))[1].decode()
 
     task.restore("row", 0, type=int).upper()  # error

@@ -237,3 +237,24 @@ def test_another_connection_needs_a_queue_in_its_database(mqlite_app, note):
         pytest.raises(mqlite.InvalidArgument, match="open_file"),
     ):
         note.using(on=connection).enqueue(1)
+
+
+def test_a_hook_for_single_messages_also_wraps_a_batch_subscriber(app):
+    handled, seen = [], []
+
+    @app.around_job
+    def measure(message):
+        yield
+        seen.append((message.queue, message.subject, message.job_id, len(message)))
+        assert not hasattr(message, "properties")
+
+    @app.subscriber("orders", "analytics", batch=10)
+    def analytics(orders: list[int]) -> None:
+        handled.extend(orders)
+
+    testing.work(app)
+    for subjects in "aa", "ab":
+        for subject in subjects:
+            app.mq.publish("orders", json=1, subject=subject, properties={"tenant": subject})
+        testing.work(app)
+    assert (handled, seen) == ([1] * 4, [("analytics", "a", "", 2), ("analytics", "", "", 2)])

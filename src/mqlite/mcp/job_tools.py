@@ -30,6 +30,7 @@ _JOB_FILTERS: Final = {
         "A job's id. Only that job, the jobs connected to it by dependencies, and their children."
     ),
     "properties": 'Only jobs with these properties, such as {"tenant": "a"}.',
+    "awaiting": "Only jobs that wait for the signal with this name.",
     "before_seq": "Only jobs with a lower seq_number.",
     "limit": "At most this many: 100 by default, up to 1000.",
 }

@@ -75,6 +75,9 @@ def use_messages(mq):
     mq.do(settling.Renew(**lease_of(held)))
     mq.renew_batch("own", [held])
     mq.complete_batch("own", [held])
+    (corrected := take(mq)).defer()
+    mq.update_message("own", corrected.seq_number, body="corrected")
+    mq.receive_deferred("own", [corrected.seq_number])[0].abandon()
     for action in mq.redrive, mq.purge:
         take(mq).reject()
         action("own")
@@ -96,6 +99,8 @@ def use_jobs(mq):
     message.report_progress(0.5)
     mq.do(resumable.SaveCheckpoint(**lease, kind="step", name="a"))
     mq.do(resumable.SaveStepErrors(**lease))
+    mq.do(resumable.ConfirmSteps(**lease, names=["a"]))
+    mq.do(resumable.GiveBackFailures(**lease, step="a", total=1))
     mq.do(events.SaveEvents(**lease, run_id=1, attempt=1, events=[NewEvent(msgspec.Raw(b"1"))]))
     mq.do(
         activity.SaveSnapshot(

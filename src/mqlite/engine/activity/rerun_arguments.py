@@ -42,13 +42,6 @@ class RestoredBody(NamedTuple):
     """The names in the caller's `kwargs` whose old values are lost."""
 
 
-def check_names(job_id: str, given: Collection[str], parameters: Sequence[str] | None) -> None:
-    """Raises InvalidArgument for an argument that the task would not accept."""
-    if parameters is not None and not any(each.startswith("**") for each in parameters):
-        for name in sorted({*given} - {*_named(parameters)}):
-            raise InvalidArgument(f"the task of job {job_id!r} has no parameter {quote_name(name)}")
-
-
 def names_next_to_positions(body: bytes) -> list[str]:
     """Returns the named arguments of a call that also has positional ones. Any of them may replace
     a positional one, and `UPDATED_PROPERTY`, which says so, was deleted with the message."""

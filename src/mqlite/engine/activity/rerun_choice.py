@@ -276,7 +276,7 @@ class RecordChoice:
                 f"the results of gather {record.name!r} of job {self._job.id!r} cannot be kept,"
                 f" because {problem}"
             )
-        if self._kind(record) != "warning":
+        if self._kind(record) not in ("warning", "attempt"):
             self._kept[record.id] = record
 
     def _keep_timeouts(self, wait: Record, count: int) -> None:

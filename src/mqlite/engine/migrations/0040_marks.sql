@@ -18,3 +18,16 @@ ALTER TABLE mqlite_keys ADD COLUMN send_queues TEXT;
 ALTER TABLE mqlite_keys ADD COLUMN listen_queues TEXT;
 -- An earlier broker would grant both rights on all of a key's queues, so the new name stops it.
 ALTER TABLE mqlite_keys RENAME COLUMN queues TO all_queues;
+
+-- How many of the message's failures no longer count, because a step has recovered from them.
+ALTER TABLE mqlite_messages ADD COLUMN failures_given_back INTEGER NOT NULL DEFAULT 0;
+-- 1: a gather that cancels its other children once one has failed or is canceled.
+ALTER TABLE mqlite_checkpoints ADD COLUMN fail_fast INTEGER NOT NULL DEFAULT 0;
+
+-- The signal for which the job has parked in `parked_in`, or ''. It stays after the job has resumed.
+ALTER TABLE mqlite_jobs ADD COLUMN parked_for_signal TEXT NOT NULL DEFAULT '';
+UPDATE mqlite_jobs SET parked_for_signal = (
+    SELECT c.name FROM mqlite_checkpoints AS c WHERE c.id = mqlite_jobs.parked_in)
+ WHERE parked_in > 0 AND forget_at = 0
+   AND (SELECT c.kind FROM mqlite_checkpoints AS c WHERE c.id = mqlite_jobs.parked_in) = 'wait';
+CREATE INDEX mqlite_jobs_awaiting ON mqlite_jobs (parked_for_signal, seq) WHERE parked_for_signal <> '' AND forget_at = 0;

@@ -10,19 +10,20 @@ from typing import Any, Final, TypeVar, Unpack
 
 from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.signatures import parameters_of
-from mqlite.requests import checks
-from mqlite.tasks.arguments import place_updated_arguments
+from mqlite.receiver.signatures import effective_signature, parameters_of
+from mqlite.requests import checks, task_facts
+from mqlite.tasks.arguments import explain_wrong_names, place_updated_arguments
 from mqlite.tasks.options import TaskBehavior
 from mqlite.tasks.registry import declare_facts
 from mqlite.tasks.rules import TaskRules
 from mqlite.types.jobs import UPDATED_PROPERTY
+from mqlite.types.messages import MessageData
 
 T = TypeVar("T")
 
 _OPTIONS_ATTRIBUTE: Final = "_mqlite_options"
-task_paths: Final[dict[str, None]] = {}
-"""The dotted paths of all tasks that have been imported, as an ordered set."""
+task_paths: Final[dict[str, Callable[..., Any]]] = {}
+"""The functions of all tasks that have been imported, by their dotted paths."""
 periodic_task_paths: Final[dict[str, None]] = {}
 """The dotted paths of the periodic tasks that have been imported. The dict is an ordered set."""
 path_by_alias: Final[dict[str, str]] = {}
@@ -70,6 +71,28 @@ def task_options(**options: Unpack[_DjangoTaskOptions]) -> Callable[[T], T]:
         return decorated
 
     return decorate
+
+
+def declare_task(task: Any) -> None:
+    """Makes a task's parameters known to this process. Django validates a task at each enqueue, so
+    most calls have nothing to do."""
+    if task_paths.get(task.module_path) is not task.func:
+        task_paths[task.module_path] = task.func
+        function = without_context_parameter(task.func, task.takes_context)
+        task_facts.SIGNATURES[task.module_path] = effective_signature(function, lenient=True)
+
+
+def check_call(task: Any, message: MessageData, _with_values: bool) -> str:
+    """A `CheckCall`. A Django task takes any JSON value, so only the names can be wrong."""
+    try:
+        args, kwargs = _decode_call(
+            task.func, task.takes_context, message.body or b"{}", message.properties
+        )
+        return explain_wrong_names(
+            task.module_path, task_facts.SIGNATURES[task.module_path], args, kwargs
+        )
+    except (ValueError, AttributeError, TypeError, RecursionError):
+        return f"its body is not a call of task {task.module_path!r}"
 
 
 def _decode_call(

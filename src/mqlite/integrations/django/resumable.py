@@ -9,7 +9,6 @@ Django's task classes have no methods for these features, so this module provide
 
 from __future__ import annotations
 
-import inspect
 from contextlib import suppress
 from typing import Any, cast
 
@@ -62,10 +61,6 @@ def get_job(task: Any, result_id: str) -> mqlite.TaskJob[Any]:
     It uses a connection of mqlite's own, which does not take part in Django's transactions.
     """
     backend = _backend_of(task)
-    if task.module_path not in task_facts.SIGNATURES:  # A rerun checks its `kwargs` against this.
-        signature = inspect.signature(task.func)
-        parameters = [*signature.parameters.values()][int(task.takes_context) :]
-        task_facts.SIGNATURES[task.module_path] = signature.replace(parameters=parameters)
     return mqlite.TaskJob(backend, checks.validate_job_id(result_id, "result_id"))
 
 

@@ -183,14 +183,18 @@ def _open_mqlite_transaction(worker_mq: Any) -> HeldTransaction | None:
 
 
 def prepare_save(
-    worker_mq: Any, connection: Any, request: SaveCheckpoint, earlier: Iterable[Request[None]]
+    worker_mq: Any,
+    connection: Any,
+    request: SaveCheckpoint,
+    earlier: Iterable[Request[None]],
+    later: Iterable[Request[Any]],
 ) -> tuple[Any, RequestGenerator[None]]:
     """Returns a handle, and the requests with which it stores a step in the connection's open
-    transaction, after the `earlier` events and errors that could not be stored outside of it."""
+    transaction, between the `earlier` and `later` requests that could not run outside of it."""
     holder = _test_holder_for(connection)
 
     def requests() -> RequestGenerator[None]:
-        if may_block_writes(worker_mq, connection):
+        if is_blocking := may_block_writes(worker_mq, connection):
             yield from earlier
         if not (holder.hold_request(connection, request) if holder else (yield request)):
             # An earlier run's worker sent its commit and died. That commit took effect only after
@@ -199,6 +203,8 @@ def prepare_save(
                 f"an earlier run has committed step {request.name!r} meanwhile: roll this"
                 " transaction back"
             )
+        if is_blocking:
+            yield from later
 
     return worker_mq if holder else _handle_in_transaction(worker_mq, connection), requests()
 
