@@ -69,6 +69,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_follow_ups": "piece of work that a transaction left for after its commit",
     "mqlite_effects": "set of wake-ups from an application's transaction on SQLite",
     "mqlite_locks": "key that a PostgreSQL transaction has locked",
+    "mqlite_group_floors": "position in a FIFO group below which PostgreSQL need not look",
     "mqlite_ledger": "applied migration",
     "mqlite_meta": "fact about the database, such as the version of its queues and topics",
 }

@@ -60,4 +60,4 @@ def test_every_rule_matches_a_migration() -> None:
 def test_every_scan_of_ready_messages_can_start_at_a_floor() -> None:
     for sql in scan_floors.QUEUE_ID_INDEX_BY_STATEMENT:
         text = scan_floors.rewrite_claim_with_floors(statements.render("s", sql).sql, 9, "s")
-        assert text.count("AS span") == text.count("state = 'active' AND head = 1") > 0
+        assert 2 * text.count("AS span") == text.count("state = 'active' AND head = 1") > 0

@@ -87,9 +87,10 @@ def test_a_canceled_child_is_the_cause_and_stays_canceled(feed):
     feed.app.mq.cancel_job("b", "withdrawn")
     with pytest.raises(mqlite.JobFailed, match="withdrawn"):
         job.result()
-    assert job.retry().still_canceled == ["b"]
-    testing.work(feed.app)
-    assert (job.status().state, feed.ran) == ("failed", [])
+    retried = job.retry()
+    assert (retried.restored, retried.still_canceled) == ([], ["a", "b", "c"])
+    assert feed.app.mq.retry_job("b").restored == ["a", "c"]
+    assert job.result(timeout="2h") == ["a", "b", "c"]
 
 
 def test_a_revived_child_keeps_its_delay_and_a_private_one_is_listed(feed):

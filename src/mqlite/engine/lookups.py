@@ -80,7 +80,7 @@ def rarely_equal(expression: str, value: str) -> str:
     return f"{expression} = {value}{in_range}"
 
 
-def _group_hash(name: str, seed: int = 0) -> str:
+def group_hash(name: str, seed: int = 0) -> str:
     """PostgreSQL indexes hashes of a group's name, which can be too long for an index entry."""
     return f"hashtextextended({name}, {seed})"
 
@@ -89,7 +89,7 @@ def in_group(queue_id: str, group: str, table: str = "") -> str:
     """Returns the condition that a message is in a FIFO group. A dead letter has left its group
     unless it blocks it, although it keeps its `group_id`."""
     same_name = f"{table}fifo_group = {group}"
-    same_hash = rarely_equal(_group_hash(f"{table}fifo_group"), _group_hash(group))
+    same_hash = rarely_equal(group_hash(f"{table}fifo_group"), group_hash(group))
     # The planner would expect few rows of the hash to have the name, and so sort the whole group to
     # find its first message. It expects nearly all rows to pass the CASE.
     postgres = f"{same_hash} AND CASE WHEN {same_name} THEN 1 END IS NOT NULL"
@@ -99,7 +99,7 @@ def in_group(queue_id: str, group: str, table: str = "") -> str:
 def is_head_of(queue_id: str, group: str, table: str = "") -> str:
     """Returns the condition that a message is the head of a FIFO group."""
     hashes = (
-        f"{_group_hash(f'{table}fifo_group', n)} = {_group_hash(group, n)} AND " for n in (0, 1)
+        f"{group_hash(f'{table}fifo_group', n)} = {group_hash(group, n)} AND " for n in (0, 1)
     )
     same_name = f"{dialects('', postgres=''.join(hashes))}{table}fifo_group = {group}"
     return f"{table}queue_id = {queue_id} AND {same_name} AND {table}head = 1"

@@ -136,6 +136,8 @@ def _select_declared(tasks: list[str]) -> RequestGenerator[list[str]]:
         states = yield ForHint(CompareDeclarations(names=tasks))
         return sorted({each.name for each in states if each.kind == "task"})
     except PermissionDenied:  # A worker's key can still read the facts that apps have stored.
-        stored = yield ForHint(GetValues(keys=[*map(TaskFacts.key_of, tasks)]))
-        keys = {each.key for each in stored}
+        keys: set[str] = set()
+        with suppress(PermissionDenied):  # A key for named queues can read neither.
+            stored = yield ForHint(GetValues(keys=[*map(TaskFacts.key_of, tasks)]))
+            keys = {each.key for each in stored}
         return sorted(task for task in tasks if TaskFacts.key_of(task) in keys)

@@ -31,3 +31,16 @@ UPDATE mqlite_jobs SET parked_for_signal = (
  WHERE parked_in > 0 AND forget_at = 0
    AND (SELECT c.kind FROM mqlite_checkpoints AS c WHERE c.id = mqlite_jobs.parked_in) = 'wait';
 CREATE INDEX mqlite_jobs_awaiting ON mqlite_jobs (parked_for_signal, seq) WHERE parked_for_signal <> '' AND forget_at = 0;
+
+-- Only PostgreSQL has rows here; see `engine/state/group_floors.py`. A group is named by two hashes.
+CREATE TABLE mqlite_group_floors (
+    queue_id    INTEGER NOT NULL,
+    first_hash  INTEGER NOT NULL,
+    second_hash INTEGER NOT NULL,
+    seq         INTEGER NOT NULL,
+    raised_at   INTEGER NOT NULL,
+    PRIMARY KEY (queue_id, first_hash, second_hash, seq)
+) STRICT, WITHOUT ROWID;
+-- On PostgreSQL the index is no longer unique, because that check reads every dead head of the group.
+DROP INDEX mqlite_messages_head;
+CREATE UNIQUE INDEX mqlite_messages_head ON mqlite_messages (queue_id, fifo_group) WHERE head = 1 AND fifo_group IS NOT NULL;
