@@ -85,8 +85,8 @@ MARKERS = {
     " (KEPT_CHILD_QUEUE_ID); lower: a topic's history (history_id)",
     "mqlite_job_properties.digest": "'unknown': the job's properties were not kept (UNKNOWN); 'type notes': those of its arguments (TYPE_NOTES)",
     "mqlite_jobs.retain_ms": "-1: erased (IS_ERASED)",
-    "mqlite_jobs.error": "its first words can mean: canceled by a predecessor (predecessor_error) or a debounce"
-    " (superseded_error), an unknown task (UNKNOWN_TASK_REASON_PREFIX), an invalid result (INVALID_RESULT_REASON)",
+    "mqlite_jobs.error": "its first words can mean: canceled by a debounce (superseded_error),"
+    " an unknown task (UNKNOWN_TASK_REASON_PREFIX), an invalid result (INVALID_RESULT_REASON)",
     "mqlite_job_notes.data": "a warning can say that a null result was a NaN (NULL_RESULT_NOTE)",
     "mqlite_dependencies.place": "negative: a child job (IS_CHILD)",
     "mqlite_checkpoints.id": "negative: a step's error, or a gather's digests (IS_HIDDEN_RECORD)",

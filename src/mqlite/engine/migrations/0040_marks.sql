@@ -32,6 +32,15 @@ UPDATE mqlite_jobs SET parked_for_signal = (
    AND (SELECT c.kind FROM mqlite_checkpoints AS c WHERE c.id = mqlite_jobs.parked_in) = 'wait';
 CREATE INDEX mqlite_jobs_awaiting ON mqlite_jobs (parked_for_signal, seq) WHERE parked_for_signal <> '' AND forget_at = 0;
 
+-- The direct or indirect predecessor whose end has canceled the job, or ''.
+ALTER TABLE mqlite_jobs ADD COLUMN canceled_after TEXT NOT NULL DEFAULT '';
+-- 1: that predecessor has failed. 0: it was canceled.
+ALTER TABLE mqlite_jobs ADD COLUMN canceled_after_failure INTEGER NOT NULL DEFAULT 0;
+UPDATE mqlite_jobs SET canceled_after = substr(error, 20, length(error) - 37), canceled_after_failure = 1
+ WHERE phase <> 'open' AND phase = 'canceled' AND error LIKE 'it comes after job _%, which has failed';
+UPDATE mqlite_jobs SET canceled_after = substr(error, 20, length(error) - 39)
+ WHERE phase <> 'open' AND phase = 'canceled' AND error LIKE 'it comes after job _%, which was canceled';
+
 -- Only PostgreSQL has rows here; see `engine/state/group_floors.py`. A group is named by two hashes.
 CREATE TABLE mqlite_group_floors (
     queue_id    INTEGER NOT NULL,
