@@ -183,6 +183,7 @@ def _names():
     statements = declared() | {
         "completions.COMPLETE": completions.COMPLETE,
         "completions.PROMOTE": completions.PROMOTE,
+        "completions.PROMOTE_OR_LEASE": completions.PROMOTE_OR_LEASE,
     }
     return {_normalized(render("public", sql).sql): name for name, sql in statements.items()}
 

@@ -10,7 +10,15 @@ would cause a circular import, because `mqlite.receiver` imports this module.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterator,
+    Sequence,
+)
 from functools import cached_property, partial
 from types import TracebackType
 from typing import (
@@ -61,7 +69,7 @@ from mqlite.requests.base import (
 )
 from mqlite.types.broadcasts import Broadcast
 from mqlite.types.job_events import JobEvent
-from mqlite.types.messages import Received
+from mqlite.types.messages import Lease, Received, SettleResult
 from mqlite.types.times import Duration
 
 P = ParamSpec("P")
@@ -367,6 +375,17 @@ class BaseMQ(TransactionOperations, BaseHandle):
     def _needs_round_trips(self) -> bool:
         """Whether each request crosses the network, to a broker or to a database server."""
         return True
+
+    @property
+    def _leases_successors(self) -> bool:
+        """Whether `_complete_and_lease` is available."""
+        return False
+
+    def _complete_and_lease(
+        self, queue: str, leases: Sequence[Lease], *, is_worker: bool
+    ) -> tuple[list[SettleResult], list[Message]]:
+        """Completes grouped messages, and may lease the next message of each group."""
+        raise NotImplementedError
 
     def _finish_cleanups(self) -> bool:
         """Starts the database's overdue cleanups, and returns whether they have finished. Raises

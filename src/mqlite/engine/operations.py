@@ -112,6 +112,16 @@ class ClaimUndo(_Value, frozen=True):
     """How long the store waits before the undo, at most until `expires_at`."""
 
 
+class SuccessorLease(_Value, frozen=True):
+    """Asks a completion to lease the next messages of its groups; see `claiming/successors.py`."""
+
+    now: int
+    deadline: int
+    token_prefix: str
+    rows: list[Row]
+    """Gets the leased rows. It stays empty unless all messages have been completed."""
+
+
 class ClaimOutline(_Value, frozen=True):
     """What a claim is about to look for."""
 
@@ -289,7 +299,12 @@ class Tx(ABC):
         return self.count_changes(delete.sql, delete.params)
 
     def complete_messages(
-        self, queue_id: int, count: int, delete_simple: Statement, may_be_simple: bool
+        self,
+        queue_id: int,
+        count: int,
+        delete_simple: Statement,
+        may_be_simple: bool,
+        successors: SuccessorLease | None = None,
     ) -> int:
         """Completes messages without jobs, with all that follows from that, in one round trip, and
         returns their number. The parameters of `delete_simple`, the cheaper statement for simple

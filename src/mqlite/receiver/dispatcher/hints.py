@@ -66,11 +66,13 @@ class QueueHints(ABC):
     def on_claimed(self, claims: Iterable[Claim]) -> None:
         """Starts watching newly leased messages for cancellation, and applies the cancellations
         that are already known."""
+        if not (claims := [claim for claim in claims if claim.message.job_id]):
+            return  # Such claims can also come from the settler's thread.
         if self._canceled_job_ids:
             self._mark_canceled(claims)
             # A retry may have revived such a job. It is then released, and must run at its next claim.
             self._canceled_job_ids -= {claim.message.job_id for claim in claims}
-        if not self._has_received_jobs and any(claim.message.job_id for claim in claims):
+        if not self._has_received_jobs:
             self._has_received_jobs = True
             self._watch_cancellations()
 

@@ -188,6 +188,28 @@ class InFlight:
             if self.stopped:
                 self._on_change_while_stopped()
 
+    def reserve_for_successors(self, lane: QueueLane, count: int) -> bool:
+        """Reserves idle handlers for the messages that a completion may lease. It refuses if any
+        queue might have other messages, because those must get their turn."""
+        with self._lock:
+            if self.stopped or self._ready_queues or self._latest_request:
+                return False
+            if lane.group.paused or lane.is_suspended:
+                return False
+            if count > count_reservable_slots(lane, lane.concurrency, count_idle_handlers(lane)):
+                return False
+            self._add_slots_in_use(lane, count)
+            return True
+
+    def assign_to_successors(
+        self, lane: QueueLane, reserved: int, batches: Sequence[Batch]
+    ) -> None:
+        """Like `assign_slots`. A receive may be in progress, so what the lane knows of its queue stays."""
+        with self._lock:
+            lane.group.batches.update(dict.fromkeys(batches))
+            self._add_slots_in_use(lane, len(batches) - reserved)
+            self._notify_change()
+
     def on_batch_started(self, batch: Batch) -> None:
         """Wakes the dispatcher if the lane was waiting for this batch to start, and has room."""
         lane = batch.lane

@@ -31,6 +31,7 @@ STATEMENTS: Final = frozenset(
         plain_jobs.COMPLETE,
         completions.COMPLETE,
         completions.PROMOTE,
+        completions.PROMOTE_OR_LEASE,
     )
 )
 
