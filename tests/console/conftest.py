@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Browser, sync_playwright
@@ -31,11 +32,15 @@ def chromium() -> Iterator[Browser]:
 
 on_both_stores = pytest.mark.parametrize("database", ["sqlite", "postgres"], indirect=True)
 """Marks the flows that change data."""
+on_file_and_postgres = pytest.mark.parametrize("database", ["file", "postgres"], indirect=True)
 
 
 @pytest.fixture
-def database(request: pytest.FixtureRequest) -> Iterator[str]:
-    if getattr(request, "param", "") == "postgres":
+def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    store = getattr(request, "param", "")
+    if store == "file":
+        yield f"file:{tmp_path / 'mq.db'}"
+    elif store == "postgres":
         with postgres.borrowed_schema(reuse=True) as url:
             yield url
     else:

@@ -289,12 +289,12 @@ MESSAGES = {f"orders/{name}": GONE for name in ("slow", "dead1", "dead2", "waiti
 
 CASES = {
     # Actions on all that match
-    "delete matching, more arrive": Case(
-        QUEUED, DELETE_QUEUED, enqueue("q3"),
-        {"job q1": GONE, "job q2": GONE, "job q3": GONE}, "3 match now, not 2",
-    ),
+    "delete matching, more arrive": Case(QUEUED, DELETE_QUEUED, enqueue("q3"), {"job q1": GONE, "job q2": GONE}),
     "delete matching, one leaves and one arrives": Case(
-        QUEUED, DELETE_QUEUED, replace_q1, {"job q2": GONE, "job q3": GONE}, "newer jobs match now"
+        QUEUED, DELETE_QUEUED, replace_q1, {"job q2": GONE}, says="1 of 2 deleted"
+    ),
+    "delete matching, an older one begins to match": Case(
+        QUEUED, DELETE_QUEUED, lambda mq, _: mq.retry_job("f1"), {"job q1": GONE, "job q2": GONE}
     ),
     "delete matching, one leaves": Case(
         QUEUED, DELETE_QUEUED, lambda mq, _: mq.receive("work"), {"job q2": GONE}
@@ -306,24 +306,23 @@ CASES = {
         "#/queues/orders?state=scheduled",
         ["Delete matching", shows("1 message will be deleted"), typed("delete")],
         lambda mq, _: mq.send("orders", "new", delay="1h"),
-        {"orders/waiting": GONE, "orders/new": GONE}, "2 match now, not 1",
+        {"orders/waiting": GONE},
     ),
     "cancel matching": Case(
         QUEUED, ["Cancel matching", shows("2 jobs will be canceled")], enqueue("q3"),
-        dict.fromkeys(["job q1", "job q2", "job q3"], "canceled"), "3 match now, not 2",
+        dict.fromkeys(["job q1", "job q2"], "canceled"),
     ),
     "retry matching": Case(
         FAILED, ["Retry matching", shows("2 jobs will be retried")], fail_another_job,
-        dict.fromkeys(["job f1", "job f2", "job f3"], "queued"), "3 match now, not 2",
+        dict.fromkeys(["job f1", "job f2"], "queued"),
     ),
     "prioritize matching": Case(
         QUEUED, ["Prioritize matching", shows("2 jobs will get"), ("Priority (higher runs first)", "5")],
-        enqueue("q3"), {f"priority q{n}": 5 for n in (1, 2, 3)}, "3 match now, not 2",
+        enqueue("q3"), {f"priority q{n}": 5 for n in (1, 2)},
     ),
     "delete a failure group": Case(
         "#/failures?queue=work", ["still broken", "Delete all", shows("2 jobs will be"), typed("delete")],
-        fail_another_job, dict.fromkeys(["job f1", "job f2", "job f3", "priority f3"], GONE),
-        "3 match now, not 2",
+        fail_another_job, dict.fromkeys(["job f1", "job f2"], GONE),
     ),
     # Dead letters and ticked messages
     "purge all": Case(

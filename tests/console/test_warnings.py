@@ -3,6 +3,7 @@ for the view before that warning."""
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -252,24 +253,21 @@ def test_a_setting_that_exposes_dead_letters_to_their_limit_warns(tab, mq, chang
     tab.see("1 dead letter permanently")
 
 
-@pytest.mark.parametrize("name", ["delete a queue", "delete matching"])
-def test_a_warning_still_includes_later_arrivals_after_an_error(tab, mq, name):
-    case = CASES[name]
+def test_a_warning_still_includes_later_arrivals_after_an_error(tab, mq):
+    case = CASES["delete a queue"]
     arrange(mq)
     tab.go(case.address)
     open_dialog(tab, mq, [*case.steps, shows(case.warning)])
     mq.send("orders", "new")
-    mq.enqueue("work")
     for typed, problem in (case.typed, "Nothing was deleted"), ("typo", "to confirm."):
         tab.fill(f"Type {case.typed} to confirm", typed)
         confirm_button(tab).click()
         expect(tab.page.get_by_role("alert")).to_contain_text(problem)
-    expect(tab.page.locator(".warning")).to_contain_text(re.compile("(by|until) then"))
+    expect(tab.page.locator(".warning")).to_contain_text("until then")
 
 
-@pytest.mark.parametrize("name", ["delete a queue", "delete matching", "cancel matching"])
-def test_a_first_warning_says_that_it_covers_arrivals_after_the_confirmation(tab, mq, name):
-    case = CASES[name]
+def test_a_first_warning_says_that_it_covers_arrivals_after_the_confirmation(tab, mq):
+    case = CASES["delete a queue"]
     arrange(mq)
     tab.go(case.address)
     open_dialog(tab, mq, [*case.steps, shows(case.warning)])
@@ -302,9 +300,10 @@ def delete_600_messages(tab, mq, intercept):
 
 
 def test_an_interrupted_bulk_delete_says_what_is_gone(tab, mq):
+    steps = itertools.count(1)
+
     def fail_second_step(route):
-        body = route.request.post_data_json
-        if body.get("cursor") and not body.get("dry_run"):
+        if not route.request.post_data_json.get("dry_run") and next(steps) == 2:
             route.fulfill(status=503, json={"code": "unavailable", "message": "it is down"})
         else:
             route.continue_()
@@ -313,14 +312,15 @@ def test_an_interrupted_bulk_delete_says_what_is_gone(tab, mq):
     tab.see("At least 500 were deleted")
     mq.send("orders", "new")
     confirm_button(tab).click()
-    tab.see("Nothing more was deleted: 101 match now, not 100")
-    confirm_button(tab).click()
-    tab.see("601 deleted")
+    tab.see("600 deleted")
+    assert [each.text for each in mq.peek("orders")] == ["new"]
 
 
 def test_a_gateways_error_after_a_stored_step_does_not_say_that_nothing_was_deleted(tab, mq):
+    steps = itertools.count(1)
+
     def lose_response(route):
-        if route.request.post_data_json.get("dry_run"):
+        if route.request.post_data_json.get("dry_run") or next(steps) > 1:
             route.continue_()
         else:
             route.fetch()
@@ -330,8 +330,8 @@ def test_a_gateways_error_after_a_stored_step_does_not_say_that_nothing_was_dele
     tab.see("Some may have been deleted")
     mq.send("orders", "new")
     confirm_button(tab).click()
-    tab.see("Nothing more was deleted")
-    assert mq.stats("orders").total == 101
+    tab.see("100 of 600 deleted")
+    assert [each.text for each in mq.peek("orders")] == ["new"]
 
 
 def test_a_topic_with_many_subscriptions_is_surveyed_in_parts(tab, mq):

@@ -10,9 +10,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from mqlite.engine.activity.bulk_cursor import read_bound
 from mqlite.engine.admin import retaining
 from mqlite.engine.messages.views import browse
 from mqlite.engine.operations import TransactionPlan
+from mqlite.errors import InvalidArgument
 from mqlite.requests.bulk import BulkStep
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.types.activity import BulkProgress
@@ -32,9 +34,11 @@ def erase_next_page(
     if request.action != "delete" or not request.properties or selects_by_job:
         return BulkProgress(), True
     has_foreign_option = request.restore or request.reason or request.priority is not None
-    if (
-        request.cursor and not position
-    ) or has_foreign_option:  # The action refuses such an option.
+    if has_foreign_option:  # The action refuses such an option.
+        return BulkProgress(), True
+    erases = not request.jobs_only and (not request.states or "completed" in request.states)
+    is_bounded = erases and read_bound(request.cursor) is not None
+    if request.cursor and not (position or is_bounded):
         return BulkProgress(), True
     topic_id, number = map(int, position.groups()) if position else (0, 0)
     topics = [
@@ -44,8 +48,12 @@ def erase_next_page(
     ]
     if not topics:
         return BulkProgress(), not (position and request.queue)
-    erases = not request.jobs_only and (not request.states or "completed" in request.states)
     (id_, name), *others = topics
+    if is_bounded:
+        raise InvalidArgument(
+            f"this delete includes the history of topic {name!r}, which a bound cannot cover; select"
+            " a queue, or start without a cursor"
+        )
     page, count = yield from retaining.erase_page(
         name, criteria, number if id_ == topic_id else 0, dry_run=request.dry_run or not erases
     )

@@ -20,6 +20,11 @@ export class RequestError extends Error {
     super(message);
     Object.assign(this, { code, status });
   }
+
+  /** Whether the broker may have carried out the request: its response was lost, or replaced by a server's error. */
+  get mayBeStored() {
+    return !this.status || this.status >= 500 || (!this.code && this.status === 200);
+  }
 }
 
 /** Describes a request, which can be sent or shown as a command: request("AdminService/PauseQueue", {name}). */
