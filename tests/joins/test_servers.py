@@ -177,8 +177,10 @@ def test_an_outbox_reports_a_missing_or_outdated_schema(
     mq: mqlite.Embedded, connect: Connect
 ) -> None:
     connection = connect()
-    with pytest.raises(mqlite.SchemaMismatch, match=r"'nobody'.*no queue.*mqlite migrate"):
+    with pytest.raises(mqlite.SchemaMismatch, match=r"'nobody'.*no queue.*your workers") as error:
         mqlite.outbox(connection, schema="nobody").send("q", b"never")
+    # A migration of the mistaken schema would create a second, empty queue.
+    assert "schema=nobody" not in str(error.value)
     with pytest.raises(mqlite.InvalidArgument, match="schema"):
         mqlite.outbox(connection, schema='a"; DROP')
     connection.execute("DELETE FROM mqlite_ledger WHERE version > 1")

@@ -248,7 +248,7 @@ def run_remedy(text, url):
 def test_a_listen_key_is_told_what_to_run(file_mq, mq, caplog, queues):
     options = {"expr": "subject == 'a' && true", "dlq_max_age": None, "keep_leases": False}
     first = subscriber(int, [], **options, block_on_dead_letter=True)
-    second = subscriber(int, [], lock_duration="90s")
+    second = subscriber(int, [], expr="subject == 'b'", lock_duration="90s")
     token = file_mq.create_key(
         mqlite.generate_key_id(), name="billing", permissions=["listen"], queues=queues
     ).token
@@ -276,6 +276,28 @@ def test_a_listen_key_is_told_what_to_run(file_mq, mq, caplog, queues):
         mq.update_queue("billing", block_on_dead_letter=True, dlq_max_age=None)
         assert file_mq.list_subscriptions() == mq.list_subscriptions()
         assert file_mq.list_queues()[0].config == mq.list_queues()[0].config
+
+
+def test_a_key_for_named_queues_is_not_advised_to_remove_the_administrators_filter(file_mq, caplog):
+    file_mq.subscribe("orders", "billing", expr="subject == 'eu'")
+    token = file_mq.create_key(
+        mqlite.generate_key_id(), name="billing", permissions=["listen"], queues=["billing"]
+    ).token
+
+    def warning_for(**options):
+        caplog.clear()
+        subscriber(int, [], **options).prepare(client)
+        return "".join(e.getMessage() for e in caplog.records if e.levelno >= logging.WARNING)
+
+    with file_mq.serving(tokens=["mqk_admin"]) as url, mqlite.connect(url, token=token) as client:
+        warning = warning_for(lock_duration="90s")
+        assert "subject == 'eu'" in warning
+        assert "pass the stored filter as expr=" in warning
+        assert "mqlite subscribe" not in warning
+        assert "prepare" not in warning
+        assert warning_for(expr="subject == 'eu'") == ""
+        warning = warning_for(expr="subject == 'eu'", lock_duration="90s")
+        assert "or run: mqlite create-queue billing" in warning
 
 
 SERVICE = """
