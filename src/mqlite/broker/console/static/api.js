@@ -3,6 +3,7 @@
 import { setClock } from "./format.js";
 
 const STORAGE_KEY = "mqlite";
+const TIMEOUT_MS = 60000;
 
 /**
  * The current connection.
@@ -14,7 +15,7 @@ const STORAGE_KEY = "mqlite";
 export const session = { url: "", token: "", access: "", card: null };
 Object.assign(session, JSON.parse(sessionStorage.getItem(STORAGE_KEY) ?? "{}"));
 
-/** A failed request. `status` is 0 if the broker could not be reached. */
+/** A failed request. `status` is 0 if the broker could not be reached. `call` adds the request's `method`. */
 export class RequestError extends Error {
   constructor({ code = "", message }, status) {
     super(message);
@@ -36,19 +37,23 @@ export const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16))
 /** Sends a request and returns the response, decoded by `parse`. Throws RequestError, or AbortError if
  * `signal` aborts it. */
 export function call({ method, body }, signal, parse) {
-  return fetchJson(`mqlite.v1.${method}`, { method: "POST", body: JSON.stringify(body), signal }, parse);
+  return fetchJson(`mqlite.v1.${method}`, { method: "POST", body: JSON.stringify(body), signal }, parse).catch((problem) => {
+    throw Object.assign(problem, { method });
+  });
 }
 
-async function fetchJson(path, options = {}, parse = JSON.parse) {
+async function fetchJson(path, { signal, ...options } = {}, parse = JSON.parse) {
   const headers = session.token ? { Authorization: `Bearer ${session.token}` } : {};
   const sentAt = Date.now();
+  const late = new AbortController(), timer = setTimeout(() => late.abort(), TIMEOUT_MS);
   let response, content;
   try {
     // An application's login cookie is sent only to this page's own server.
     const redirect = session.url ? "follow" : "manual";
-    response = await fetch(address(path), { cache: "no-store", credentials: "same-origin", redirect, headers, ...options });
+    response = await fetch(address(path), { cache: "no-store", credentials: "same-origin", redirect, headers, signal: AbortSignal.any([late.signal, signal ?? late.signal]), ...options });
     content = parse(await response.text());
   } catch (problem) {
+    if (late.signal.aborted) throw new RequestError({ message: `${address()} has not responded for a minute` }, 0);
     if (problem.name === "AbortError") throw problem;
     if (response && wantsLogin(response)) throw loginNeeded(response);
     const foreign = new URL(address()).origin !== location.origin;
@@ -56,6 +61,8 @@ async function fetchJson(path, options = {}, parse = JSON.parse) {
       ? `${address()} responds, but it is not a broker`
       : `${address()} cannot be reached${foreign ? ", or its MQLITE_CORS does not allow this page" : ""}`;
     throw new RequestError({ message }, response?.status ?? 0);
+  } finally {
+    clearTimeout(timer);
   }
   // The Date header is not readable across origins.
   if (response.headers.has("date")) setClock(Date.parse(response.headers.get("date")), sentAt);
@@ -83,6 +90,8 @@ export async function signIn(url, token) {
   if (url && !isBroker(url)) {
     throw new RequestError({ message: "The URL of a broker begins with http:// or https://, and has no user name or password" }, 0);
   }
+  // A browser refuses to send such a header, and reports that like a network failure.
+  if (/[\u0100-\uffff]/.test(token)) throw new RequestError({ message: "The token has a character that no token has, such as a curly quote. Copy it again" }, 0);
   session.card = await fetchJson("");
   if (session.card.auth === "none") Object.assign(session, { token: "", access: "anonymous" });
   else if (!token) throw Object.assign(new RequestError({ message: "" }, 401), { needsToken: true });

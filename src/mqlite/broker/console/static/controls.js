@@ -110,17 +110,34 @@ export const overrideLimit = (limit = {}, key = limit.key ?? "", typed = key) =>
     }),
   );
 
-export const updateJob = ({ id }) =>
+/** Returns a job's keyword arguments. Those of a sensitive job are masked, so an edit could store a mask. */
+function editableArguments(job, message) {
+  try {
+    return (!message.sensitive && parseExactly(job.arguments).kwargs) || {};
+  } catch {
+    return {}; // The body is truncated, or is not JSON.
+  }
+}
+
+/** Returns the arguments in `text` that differ from the `stored` ones. */
+function changedArguments(text, stored) {
+  if (readJson(text.trim() || "{}", "kwargs")?.constructor !== Object) throw Object.assign(new Error("This must be a JSON object."), { field: "kwargs" });
+  const changed = Object.entries(parseExactly(text.trim() || "{}")).filter(([name, value]) => JSON.stringify(value) !== JSON.stringify(stored[name]));
+  return changed.length ? Object.fromEntries(changed) : undefined;
+}
+
+export const updateJob = ({ id, ...job }, message, stored = editableArguments(job, message)) =>
   dialog("Update this job", ({ part, close }) =>
     form(part("update"), {
       fields: [
-        { name: "kwargs", label: "Arguments to replace", kind: "area", hint: 'JSON, such as {"language": "de"}. Finished steps do not run again. An empty field stays as it is.' },
+        { name: "kwargs", label: "Arguments to replace", kind: "area", value: JSON.stringify(stored, null, 2), hint: 'JSON, such as {"language": "de"}. An omitted argument stays as it is. Finished steps do not run again.' },
+        { name: "unset", label: "Arguments to remove", hint: "Their names, separated by commas." },
         { name: "priority", label: "Priority", half: true },
         { name: "at", label: "Run at", kind: "time", half: true },
       ],
       request(values) {
-        const kwargs = values.kwargs.trim() ? (readJson(values.kwargs, "kwargs"), parseExactly(values.kwargs)) : undefined;
-        return request("AdminService/UpdateJob", { id, kwargs, priority: optional(values, "priority", -1000), scheduled_at_ms: values.at || undefined });
+        const kwargs = changedArguments(values.kwargs, stored), unset = values.unset.match(/[^\s,]+/g) ?? undefined;
+        return request("AdminService/UpdateJob", { id, kwargs, unset, priority: optional(values, "priority", -1000), scheduled_at_ms: values.at || undefined });
       },
       submit: "Update",
       cancel: () => close(),

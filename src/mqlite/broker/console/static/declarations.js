@@ -5,16 +5,18 @@ import { h } from "./dom.js";
 import { writeDuration } from "./format.js";
 import { notice } from "./parts.js";
 
-async function compare(name, page) {
-  const sent = ["AdminService/CompareDeclarations", { names: [name] }];
+export async function compare(names, page) {
+  const sent = ["AdminService/CompareDeclarations", { names }];
   return (await (page ? page.call(...sent) : call(request(...sent)))).declarations;
 }
 
 /** Returns the declarations of a queue or subscription. With a `page`, leaving it aborts the request. */
-export const declarationsOfQueue = async (name, page) => (await compare(name, page)).filter(({ kind }) => kind === "subscription" || kind === "queue");
+export const declarationsOfQueue = async (name, page) => (await compare([name], page)).filter(({ kind }) => kind === "subscription" || kind === "queue");
 
-export const declarationsOfSchedule = async ({ queue, name }, page) =>
-  (await compare(name, page)).filter(({ declared, stored }) => declared.cron && (stored.queue ?? declared.queue) === queue);
+export const declaring = (declarations, { queue, name }) =>
+  declarations.filter(({ declared, stored, ...each }) => each.name === name && declared.cron && (stored.queue ?? declared.queue) === queue);
+
+export const declarationsOfSchedule = async (schedule, page) => declaring(await compare([schedule.name], page), schedule);
 
 function show({ kind, options, empty }, value) {
   if (value === undefined) return "nothing";

@@ -6,12 +6,10 @@ import { dialog } from "./dialog.js";
 import { form, formError, readJson } from "./form.js";
 import { refresh } from "./page.js";
 import { notice, notify } from "./parts.js";
-import { contentFields } from "./send.js";
+import { contentFields, readProperties } from "./send.js";
 
 const EDITABLE = ["body", "subject", "properties"];
 const CONFLICT = "The message has changed since you opened it, so nothing was saved. Copy your changes, close this dialog, and open it again.";
-
-const isObject = (value) => value?.constructor === Object;
 
 /** Returns the fields of UpdateMessage for the edited values of the form. */
 function changesOf(message, { body, subject, properties }) {
@@ -23,8 +21,7 @@ function changesOf(message, { body, subject, properties }) {
     changes.body = bodyOf(original.includes("\r\n") && !/(?<!\r)\n/.test(original) ? body.replaceAll("\n", "\r\n") : body);
   }
   if (properties !== undefined) {
-    const old = message.properties ?? {}, wanted = readJson(properties.trim() || "{}", "properties");
-    if (!isObject(wanted)) throw Object.assign(new Error("This must be a JSON object."), { field: "properties" });
+    const old = message.properties ?? {}, wanted = readProperties(properties);
     const set = Object.entries(wanted).filter(([name, value]) => old[name] !== value);
     const unset = Object.keys(old).filter((name) => !Object.hasOwn(wanted, name));
     if (set.length || unset.length) Object.assign(changes, { properties: Object.fromEntries(set), unset });

@@ -21,6 +21,7 @@ export const readTime = (text) => new Date(times.mode === "utc" ? `${text}Z` : t
 // input.
 const KINDS = {
   text: { read: ({ value }) => value },
+  name: { read: ({ value }) => value.trim() },
   number: { attributes: { inputmode: "decimal" }, read: ({ value }) => finite(readNumber(value), "a whole number without separators") },
   decimal: { attributes: { inputmode: "decimal" }, read: ({ value }) => finite(readNumber(value, true), "a number such as 2 or 0.5") },
   duration: {
@@ -119,7 +120,7 @@ let forms = 0;
  * page.part("send").
  *
  * - fields: a list of {name, label, kind, value, hint, options, half, more, positive, attributes}; null and false are
- *   skipped. `kind` is text, number, decimal, duration (ms), time (epoch ms), check, choice (from `options`) or area.
+ *   skipped. `kind` is text, name (trimmed), number, decimal, duration (ms), time (epoch ms), check, choice (from `options`) or area.
  *   A `half` field takes half a row, and `more` fields are collapsed at the bottom.
  * - check(values, edited): throws to prevent the request. `edited` has the values that differ from their
  *   field's `value`.
@@ -138,9 +139,9 @@ export function form(part, { fields, check, lossOf, request, submit, done, expla
   const shown = fields.filter(Boolean).map((field) => (field.kind === "time" ? { ...field, hint: `${inputZone()} ${field.hint ?? ""}` } : field));
 
   const blame = (problem) => {
-    // The broker's error message names the invalid field.
-    const named = shown.find(({ name }) => new RegExp(`(^|[^\\w])${name}([^\\w]|$)`).test(problem.message));
-    part.problem = { text: problem.message, field: problem.field ?? named?.name, remedy: problem.remedy, loss: problem.loss };
+    // The broker's error message names the invalid field first. A later word may be another field's name by chance.
+    const named = problem.message.match(/\w+/g)?.find((word) => shown.some(({ name }) => name === word));
+    part.problem = { text: problem.message, field: problem.field ?? named, remedy: problem.remedy, loss: problem.loss };
     part.busy = false;
     redraw();
     const blamed = document.getElementById(`${part.id}-${part.problem.field}`);
@@ -186,9 +187,14 @@ export function form(part, { fields, check, lossOf, request, submit, done, expla
       return blame(problem);
     }
   };
+  const clearCorrected = ({ target }) => {
+    if (part.problem?.field !== target.name) return;
+    part.problem = null;
+    redraw();
+  };
   return h(
     "form",
-    { id: part.id, onsubmit: run, novalidate: true },
+    { id: part.id, onsubmit: run, oninput: clearCorrected, novalidate: true },
     h("div.fields", shown.filter(({ more }) => !more).map(line)),
     shown.some(({ more }) => more) &&
       h("details", h("summary", "More"), h("div.fields", shown.filter(({ more }) => more).map(line))),

@@ -102,7 +102,8 @@ export function readDuration(text) {
   if (trimmed === "0") return 0;
   if (!/^(\d+(\.\d+)?(ms|[smhdw]))+$/.test(trimmed) || THOUSANDS.test(trimmed)) return NaN;
   const parts = trimmed.matchAll(/(\d+(?:\.\d+)?)(ms|[smhdw])/g);
-  return Math.round([...parts].reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0));
+  const ms = Math.round([...parts].reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0));
+  return Number.isSafeInteger(ms) ? ms : NaN;
 }
 
 /** The inverse of `readDuration`. */

@@ -54,11 +54,25 @@ export const progress = ({ state, progress }) =>
 
 const percent = (share) => Math.round(100 * share);
 
+function behind({ queue, behind: { job_id, seq_number, group_id, state } }) {
+  const link = job_id ? ["job ", jobLink(job_id)] : h("a", { href: href("queues", queue, seq_number) }, `message ${seq_number}`);
+  return ["waits", group_id && [" in the group ", h("b", group_id)], ` behind ${state === "dead_lettered" ? "the failed " : ""}`, link];
+}
+
+/** Links to the page that lists a limit key. That page is sorted, so it starts just before the key. */
+export const limitLink = (key, text = key) => h("a", { href: href("limits", { after: [...key].slice(0, -1).join(""), find: key }) }, text);
+
+/** Names what is `paused`, with a link to the page that can resume it. A job's own page resumes a property. */
+export function pausedLink({ subject, queue, limit_key }, paused) {
+  const target = { task: href("tasks", { find: subject }), queue: href("queues", queue) }[paused];
+  return ["its ", paused === "limit" ? limitLink(limit_key, paused) : target ? h("a", { href: target }, paused) : paused];
+}
+
 /** Describes what a job waits for, what it is doing, or how it ended. `known` is used to name a job that
  * caused its cancellation. */
 export function statusText(job, known) {
   const paused = job.paused ?? (isPaused(job.queue) && "queue");
-  if (paused && ["queued", "limited", "deferred"].includes(job.state)) return `its ${paused} is paused`;
+  if (paused && ["queued", "limited", "deferred"].includes(job.state)) return [pausedLink(job, paused), " is paused"];
   if (job.awaited_signal) return ["waits for ", h("b", job.awaited_signal)];
   switch (job.state) {
     case "scheduled":
@@ -67,9 +81,9 @@ export function statusText(job, known) {
       if (job.waiting_for) return `waits for ${counted(job.waiting_for, "job")}`;
       return "waits for its children";
     case "limited":
-      return ["waits for the limit ", h("b", job.limit_key)];
+      return ["waits for the limit ", limitLink(job.limit_key)];
     case "queued":
-      return "waits for a worker";
+      return job.behind ? behind(job) : "waits for a worker";
     case "running":
       return [job.progress && `${percent(job.progress)} %`, job.note].filter(Boolean).join(" · ") || "with a worker";
     case "deferred":

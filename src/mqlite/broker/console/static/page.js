@@ -5,6 +5,7 @@ import { call, request } from "./api.js";
 import { now } from "./format.js";
 
 const EVERY_MS = 5000;
+const OVERDUE_MS = 10000;
 const MAX_CACHED_PAGES = 30;
 
 /** Returns a page's URL: href("queues", "orders", {state: "active"}). Empty query values are omitted. */
@@ -76,6 +77,10 @@ export class Page {
     this.stop();
     const { signal } = (this.#signal = new AbortController());
     const began = performance.now();
+    const overdue = setInterval(() => {
+      if (this.data) this.failure ??= new Error("The broker has not responded yet.");
+      redraw();
+    }, OVERDUE_MS);
     try {
       const counting = this.call("AdminService/ListRecentStats");
       const [counted, data] = await Promise.all([counting, this.definition.load?.(this, counting)]);
@@ -83,11 +88,13 @@ export class Page {
     } catch (problem) {
       if (signal.aborted) return;
       this.failure = problem;
+    } finally {
+      clearInterval(overdue);
     }
     if (signal.aborted) return;
     redraw();
-    // Poll a slow broker less often.
-    const pause = Math.max(EVERY_MS, 4 * (performance.now() - began));
+    // Poll a slow broker less often, but notice soon when a silent one is back.
+    const pause = this.failure?.status === 0 ? EVERY_MS : Math.max(EVERY_MS, 4 * (performance.now() - began));
     this.#timer = setTimeout(() => this.refresh(), pause);
   }
 

@@ -5,7 +5,7 @@ import { dialog } from "./dialog.js";
 import { form, debounced } from "./form.js";
 import { counted } from "./format.js";
 import { href, redraw } from "./page.js";
-import { contentFields, filled, readContent } from "./send.js";
+import { contentFields, explainLostResponse, filled, readContent } from "./send.js";
 
 const MAX_FILTERS = 100;
 
@@ -39,6 +39,7 @@ export function publish(topic, message) {
         location.hash = href("topics", topic, "messages", message_id);
         return duplicate ? "It was published before" : "Published";
       },
+      explain: explainLostResponse,
       cancel: () => close(),
     }),
   );

@@ -4,7 +4,7 @@ import { call, request } from "./api.js";
 import { bodyOf, indented, textOf } from "./body.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form, readJson } from "./form.js";
+import { form, formError, readJson } from "./form.js";
 import { notice, notify } from "./parts.js";
 import { queueInfo } from "./settings.js";
 
@@ -32,6 +32,17 @@ export function contentFields(message = { content_type: JSON_TYPE }) {
   ];
 }
 
+/** Parses the text of the field for properties. */
+export function readProperties(text) {
+  const properties = readJson(text.trim() || "{}", "properties");
+  if (properties?.constructor === Object && Object.values(properties).every((value) => typeof value === "string")) return properties;
+  throw Object.assign(new Error('This must be a JSON object whose values are in double quotes, such as {"shop": "7"}.'), { field: "properties" });
+}
+
+/** Explains a lost response to Send or Publish, because pressing the button again may create a second copy. */
+export const explainLostResponse = (problem) =>
+  /\/(Send|Publish)$/.test(problem.method) && problem.mayBeStored ? formError(`${problem.message}. The message may have been sent. Look for it before you try again, or it may arrive twice.`) : problem;
+
 /** Builds a message from the values of `contentFields`. A binary body has no field, and is copied from
  * `message`. */
 export function readContent(values, message = {}) {
@@ -45,7 +56,7 @@ export function readContent(values, message = {}) {
     subject,
     group_id,
     priority,
-    properties: properties && readJson(properties, "properties"),
+    properties: properties && readProperties(properties),
     correlation_id,
     reply_to,
   });
@@ -60,6 +71,7 @@ const peekNumber = async (queue, fields) => (await call(request("QueueService/Pe
 export const sendTo = (queue, message) =>
   dialog(`Send to ${queue}`, ({ part, close }) => [
     textOf(message?.body) === null && notice("info", "The body is binary, and is sent unchanged."),
+    message && notice("info", "The copy does not get the original's id, time to live or due time. You can set them below."),
     form(part("send"), {
       fields: [
         ...contentFields(message),
@@ -68,7 +80,8 @@ export const sendTo = (queue, message) =>
         { name: "message_id", label: "Message id", more: true },
       ],
       // The response to a duplicate has the original's number, and looks like any other.
-      async check() {
+      async check({ ttl_ms }) {
+        if (ttl_ms < 0) throw Object.assign(new Error("This must be 0, or a duration such as 1h."), { field: "ttl_ms" });
         part("dedup").newest = (await queueInfo(queue)).dedup_window_ms > 0 && (await peekNumber(queue, { newest_first: true }));
       },
       request: ({ due, ttl_ms, message_id, ...content }) =>
@@ -84,6 +97,7 @@ export const sendTo = (queue, message) =>
         if (newest === false || (number > newest && (await peekNumber(queue, { from_seq: number }).catch(() => 0)) === number)) return `Sent as message ${number}`;
         notify(number <= newest ? `Dropped as a duplicate of message ${number}` : `Message ${number} has already left the queue. Yours was that one, or was dropped as its duplicate`, "warn");
       },
+      explain: explainLostResponse,
       cancel: () => close(),
     }),
   ]);

@@ -21,7 +21,7 @@ export const limits = {
       heading("Limits", switcher("Keys", page.query.show ?? "all", views), h("button.changes", { type: "button", onclick: () => overrideLimit() }, "New override")),
       card(
         null,
-        rows.length ? table(page, { rows, columns: COLUMNS, key: ({ key }) => key, sort: "key", label: "Limits" }) : empty("No limits", "A key is listed while it is in use or overridden."),
+        rows.length ? table(page, { rows, columns: COLUMNS, key: ({ key }) => key, sort: "key", filter: "Find a key", label: "Limits" }) : empty("No limits", "A key is listed while it is in use or overridden."),
         rows.length === KEYS_PER_RESPONSE && h("a", { href: page.href({ after: rows.at(-1).key }) }, "Further keys"),
       ),
     ];
