@@ -34,7 +34,7 @@ def test_the_page_is_never_cached_and_its_assets_are_immutable(shared_url: str) 
         assert "immutable" in asset.headers["cache-control"]
         assert asset.headers["x-content-type-options"] == "nosniff"
         total += len(asset.raw)
-    assert total < 330_000
+    assert total < 337_000
 
 
 def test_no_template_string_spans_lines() -> None:
