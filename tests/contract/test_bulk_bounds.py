@@ -69,6 +69,20 @@ def test_a_job_must_match_at_the_count_and_at_the_run(mq: MQ, action: str) -> No
     assert untouched == ["released"]
 
 
+@pytest.mark.parametrize("action", ["retry", "delete"])
+def test_plain_messages_are_changed_as_counted(mq: MQ, action: str) -> None:
+    mq.create_queue("q")
+    mq.send_batch("q", ["slow", "a", "other", "b", "c"])
+    slow, *others = mq.receive("q", max_messages=5)
+    for message in others:
+        message.reject("Other" if message.text == "other" else "Broken")
+    request = BulkStep(action=action, queue="q", error="Broken")
+    number, bounds = count(mq, request)
+    slow.reject("Broken")
+    assert sum(step.count for step in run(mq, request, bounds)) == number == 3
+    assert [each.text for each in mq.peek("q", state="dead_lettered")] == ["slow", "other"]
+
+
 def test_a_chain_that_spans_pages_is_deleted_as_counted(mq: MQ) -> None:
     mq.create_queue("q")
     for number in range(5):
@@ -99,6 +113,7 @@ def test_only_the_last_bound_reports_the_copies_that_remain(mq: MQ) -> None:
     request = BulkStep(action="delete", queue="q", properties={"tenant": "a"})
     *earlier, last = run(mq, request, count(mq, request)[1])
     assert ({step.warning for step in earlier}, last.warning) == ({""}, CONTENT_REMAINS_WARNING)
+    assert mq.stats("q").total == 0
 
 
 def test_a_delete_that_includes_a_history_refuses_a_bound(mq: MQ) -> None:
