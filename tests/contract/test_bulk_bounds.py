@@ -9,6 +9,7 @@ import mqlite
 from mqlite import MQ, InvalidArgument
 from mqlite.engine.activity import bulk_actions
 from mqlite.requests.bulk import BulkStep
+from mqlite.requests.resumable import Gather
 from mqlite.types.activity import CONTENT_REMAINS_WARNING, BulkProgress
 
 
@@ -92,6 +93,22 @@ def test_a_chain_that_spans_pages_is_deleted_as_counted(mq: MQ) -> None:
     number, bounds = count(mq, request)
     assert sum(step.count for step in run(mq, request, bounds)) == number == 10
     assert states(mq) == {}
+
+
+def test_a_waiting_parent_leads_only_to_its_counted_children(mq: MQ) -> None:
+    mq.create_queue("q")
+    mq.enqueue("q", id="parent", subject="book")
+    [parent] = mq.receive("q")
+    jobs = [mqlite.job("q", id=id_, subject="page") for id_ in "abc"]
+    lease = {"queue": "q", "seq_number": parent.seq_number, "lock_token": parent.lock_token}
+    mq.do(Gather(**lease, name="pages", jobs=jobs))
+    first, second, _ = mq.receive("q", max_messages=3)
+    first.reject()
+    request = BulkStep(action="retry", task="book", restore=True)
+    number, bounds = count(mq, request)
+    second.reject()
+    assert sum(step.count for step in run(mq, request, bounds)) == number == 1
+    assert [states(mq)[id_] for id_ in "ab"] == ["queued", "failed"]
 
 
 def test_a_relative_period_does_not_move_after_the_count(mq: MQ, clock: mqlite.ManualClock) -> None:
