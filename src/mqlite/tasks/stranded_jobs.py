@@ -86,11 +86,9 @@ class _Search:
             Peek(queue=queue, state=state, body_bytes=depth.max_body_bytes)
             for queue, state in product(queues, _WAITING_STATES)
         )
-        share = min(max(depth.max_messages // max(len(requests), 1), 1), MAX_PEEK_MESSAGES)
         while requests and self.count < depth.max_messages and size < depth.max_bytes:
-            remaining = depth.max_messages - self.count
-            request = replace(requests[0], max=min(share, max(remaining // len(requests), 1)))
-            requests.popleft()
+            share = max((depth.max_messages - self.count) // len(requests), 1)
+            request = replace(requests.popleft(), max=min(share, MAX_PEEK_MESSAGES))
             page = yield ForHint(request)
             self.count += len(page)
             for message in page:
