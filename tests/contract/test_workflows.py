@@ -45,8 +45,30 @@ def test_a_failure_cancels_all_that_depends_on_it_and_nothing_else(mq: MQ) -> No
     assert {(each.state, each.error) for each in map(mq.get_job, stopped)} == {
         ("canceled", "it comes after job bad, which has failed")
     }
+    listed = mq.list_jobs(state="canceled")
+    assert {(each.canceled_after, each.canceled_after_failure) for each in listed} == {
+        ("bad", True)
+    }
     assert states(mq, beside) == ["queued"]
     assert len(mq.receive("q", max_messages=9)) == 2
+
+
+def test_only_a_predecessor_is_named_as_the_cause_of_a_cancel(mq: MQ) -> None:
+    first, second = mq.enqueue_batch(chain(job("q", id="first"), job("q")))
+    other = mq.enqueue("q")
+    mq.cancel_job(first)
+    second = mq.get_job(second)
+    assert (second.canceled_after, second.canceled_after_failure) == ("first", False)
+    assert mq.cancel_job(other, reason=second.error).canceled_after == ""
+
+
+def test_a_restored_job_no_longer_names_a_cause(mq: MQ) -> None:
+    first, second = mq.enqueue_batch(chain(job("q"), job("q")))
+    one(mq, "q").reject()
+    assert mq.get_job(second).canceled_after == first.id
+    mq.retry_job(first)
+    second = mq.get_job(second)
+    assert (second.canceled_after, second.canceled_after_failure) == ("", False)
 
 
 def test_a_job_waits_for_others_then_its_time_then_a_slot(world: World, mq: MQ) -> None:

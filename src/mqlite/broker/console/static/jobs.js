@@ -4,7 +4,6 @@ import { h } from "./dom.js";
 import { counted, time } from "./format.js";
 import { href, isPaused } from "./page.js";
 import { badge, clipStart } from "./parts.js";
-import { cancelingPredecessor } from "./texts.js";
 
 /** The job states in life-cycle order, each mapped to the message state whose colour it uses. */
 export const TONES = {
@@ -89,8 +88,7 @@ export function statusText(job, known) {
     case "deferred":
       return "set aside by its handler";
   }
-  const cause = cancelingPredecessor(job);
-  if (cause) return ["comes after ", linkAmong(known, cause.id), `, which ${cause.outcome}`];
+  if (job.canceled_after) return ["comes after ", linkAmong(known, job.canceled_after), `, which ${job.canceled_after_failure ? "has failed" : "was canceled"}`];
   return job.error?.split("\n")[0] || time(job.finished_at_ms);
 }
 

@@ -9,7 +9,6 @@ import { count } from "./format.js";
 import { jobLink } from "./jobs.js";
 import { href, redraw } from "./page.js";
 import { notice } from "./parts.js";
-import { cancelingPredecessor } from "./texts.js";
 
 const NO_STEPS = { from_step: [], keep: [] };
 const STEPS_FRESH_MS = 60000;
@@ -36,7 +35,7 @@ export const rerunAs = ({ reruns }) => reruns && ["This job was rerun as ", jobL
 
 export function rerun({ job, rerunSteps, saved, workflow }, step) {
   const new_id = newId().replace(/(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
-  const hasCanceledOthers = workflow.some((each) => each.state === "canceled" && cancelingPredecessor(each)?.id === job.id);
+  const hasCanceledOthers = workflow.some((each) => each.canceled_after === job.id);
   const hasChildren = saved.next_after || saved.steps?.some(({ kind }) => kind === "gather");
   const canResume = job.state === "canceled" && rerunSteps.keep.length > 0;
   const keepable = new Set(rerunSteps.keep);
