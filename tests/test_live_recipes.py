@@ -58,7 +58,7 @@ def limits(app):
     names = {"__name__": "guide", "app": app, "mqlite": mqlite}
     names |= {"llm": Mock(), "send_mail": Mock(return_value=None), "http": Mock()}
     names["llm"].return_value = SimpleNamespace(text="red", usage=SimpleNamespace(total_tokens=50))
-    for words in ("def complete(", "def mail_answer(", "def fetch_contact("):
+    for words in ("def complete(", "def mail_answer(", "def retry_after(", "def fetch_contact("):
         exec(recipe("rate-limits", words), names)
     return SimpleNamespace(**names)
 

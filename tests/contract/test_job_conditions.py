@@ -78,7 +78,7 @@ def test_one_request_gets_past_more_children_than_it_may_read(mq, monkeypatch):
     assert ([job.id for job in page.jobs], page.next_before_seq) == (["parent"], 0)
 
 
-def test_jobs_are_listed_by_the_signal_that_they_await(mq, clock):
+def test_jobs_are_listed_by_the_signal_that_they_await(mq, world):
     mq.create_queue("q")
     waits = [("wait", "approved", 0), ("wait", "paid", 0), ("wait", "approved", 9000)] * 3
     for number, (kind, name, after_ms) in enumerate([*waits, ("sleep", "approved", 9000)]):
@@ -90,7 +90,7 @@ def test_jobs_are_listed_by_the_signal_that_they_await(mq, clock):
     assert find(mq, awaiting="approved", task="even") == ["8", "2", "0"]
     mq.do(Park(**lease(mq), kind="wait", name="paid"))
     assert [job.id for job in mq.find_jobs(awaiting="paid").jobs] == ["7", "5", "4", "1"]
-    clock.advance(9000)
+    world.later(9000)
     assert len(mq.receive("q", max_messages=9)) == 3
     assert find(mq, awaiting="approved") == ["3", "0"]
     assert mq.list_jobs(awaiting="other") == []

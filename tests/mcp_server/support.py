@@ -68,6 +68,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     },
     "get_job": {"id": "a", "wait_time_ms": 50},
     "list_jobs": {
+        "awaiting": "approved",
         "properties": {"tenant": "a"},
         "queue": "q",
         "state": "failed",
@@ -76,6 +77,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
         "limit": 3,
     },
     "find_jobs": {
+        "awaiting": "approved",
         "properties": {"tenant": "a"},
         "arguments": "7",
         "task": "t",

@@ -48,7 +48,10 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "purge": (["queue"], ["max", "all"]),
     "enqueue": (["queue", "body"], ["id", "subject", "group_id", "delay_ms", "unique", "after"]),
     "get_job": (["id"], ["wait_time_ms"]),
-    "list_jobs": ([], ["queue", "state", "workflow", "properties", "before_seq", "limit"]),
+    "list_jobs": (
+        [],
+        ["queue", "state", "workflow", "properties", "awaiting", "before_seq", "limit"],
+    ),
     "find_jobs": (
         [],
         [
@@ -59,6 +62,7 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
             "state",
             "workflow",
             "properties",
+            "awaiting",
             "before_seq",
             "limit",
         ],

@@ -125,7 +125,8 @@ def test_it_spares_shared_children_and_failure_handlers_and_waits_for_them(feed)
     testing.work(feed.app)
     assert (feed.ran[-1], job.status().state) == ("shared", "failed")
     feed.bad.clear()
-    assert "cleanup" in job.retry().warning
+    with pytest.warns(UserWarning, match="cleanup"):
+        job.retry()
     assert job.result()[:2] == ["bad", "b"]
     assert feed.state("d") == "completed"
 
@@ -181,8 +182,7 @@ def test_the_parent_continues_only_once_a_canceled_run_has_stopped(stored_app, r
     testing.later(stored_app, "20s")
     assert [mq.get_job(each).state for each in ("slow", "parent")] == ["canceled", "blocked"]
     if reports:
-        with pytest.raises(mqlite.LockLost):
-            slow.complete()
+        mq.release_batch("q", [slow.lease])  # A worker reports the stop in this way.
     else:
         testing.later(stored_app, "2m")
     mq.core.run_plan(catch_up())

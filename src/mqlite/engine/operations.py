@@ -113,7 +113,7 @@ class ClaimUndo(_Value, frozen=True):
 
 
 class SuccessorLease(_Value, frozen=True):
-    """Asks a completion to lease the next messages of its groups; see `claiming/successors.py`."""
+    """Asks a completion to lease the next messages of its groups; see `messages/successors.py`."""
 
     now: int
     deadline: int

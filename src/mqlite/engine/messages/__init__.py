@@ -29,5 +29,6 @@ if not TYPE_CHECKING:
         "restoring",
         "settle",
         "settle_batch",
+        "successors",
         "undo_claims",
     )
