@@ -2,6 +2,7 @@
 
 import mqlite
 from mqlite import testing
+from mqlite.engine.jobs.cancel_call_enqueueing import catch_up
 
 
 def test_a_job_reports_the_class_of_its_error_until_something_replaces_it(stored_app):
@@ -20,5 +21,7 @@ def test_a_job_reports_the_class_of_its_error_until_something_replaces_it(stored
     assert [job.error_type for job in stored_app.mq.list_jobs(task="parse")] == ["ValueError"] * 2
     assert stored_app.mq.cancel_job(canceled.id, reason="ValueError: no").error_type == ""
     testing.later(stored_app, "2h")
+    testing.work(stored_app)
+    stored_app.mq.core.run_plan(catch_up())  # A broker would enqueue the alert only later.
     testing.work(stored_app)
     assert (failing.status().error_type, alerts) == ("ValueError", ["ValueError"])

@@ -160,6 +160,45 @@ def test_one_retry_reaches_any_depth_although_two_branches_have_failed(feed, bul
     assert [len(each) for each in job.result(timeout="2h")] == [3, 2, 2]
 
 
+def test_a_revived_chain_keeps_its_failure_handler(feed):
+    steps = lambda: mqlite.chain(feed.job("b"), feed.job("c"), on_failure=feed.job("refund"))  # noqa: E731
+    job = feed.start(lambda: [feed.job("bad"), steps()])
+    assert feed.ran == ["bad"]
+    feed.bad = {"c"}
+    assert {*job.retry().restored} == {"b", "c", "refund"}
+    with pytest.raises(mqlite.JobFailed, match="ValueError: c"):
+        job.result()
+    assert feed.ran[-2:] == ["c", "refund"]
+
+
+def test_a_redrive_does_not_cancel_the_child_that_it_has_redriven(feed):
+    feed.row = feed.app.task(feed._row, name="late row", retries=0, queue="rows")
+    job = feed.start(lambda: [mqlite.chain(feed.job("bad"), feed.job("next")), feed.job("b")])
+    feed.bad.clear()
+    mq = feed.app.mq
+    mq.pause_queue("rows")
+    assert mq.redrive("rows").count + mq.redrive("default").count == 2
+    testing.work(feed.app)
+    mq.resume_queue("rows")
+    with pytest.raises(mqlite.JobFailed):
+        job.result()
+    assert feed.state("bad") == "completed"
+
+
+def test_a_retry_does_not_revive_a_child_whose_canceled_run_goes_on(stored_app):
+    mq = stored_app.mq
+    mq.create_queue("q", lock_duration="30s")
+    mq.enqueue("q", id="parent")
+    [parent] = mq.receive("q")
+    children = [mqlite.job("q", id=name) for name in ("slow", "bad")]
+    mq.do(Gather("q", *parent.lease, name="rows", jobs=children, fail_fast=True))
+    mq.receive("q", max_messages=2)[1].reject("invalid")
+    mq.core.run_plan(catch_up())
+    assert mq.retry_job("bad").still_canceled == ["slow"]
+    mq.core.run_plan(catch_up())
+    assert [each.job_id for each in mq.receive("q", max_messages=9)] == ["bad"]
+
+
 def test_the_parent_fails_as_usual(app):
     feed = Feed(app, on_failure="alert")
     app.task(lambda job: feed.ran.append("alert"), name="alert")

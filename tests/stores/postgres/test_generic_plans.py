@@ -66,7 +66,16 @@ def task_claims(mq, name):
     mq.do(request)
 
 
-STORIES = calls.messages, calls.worker_claims, task_claims
+def successors(mq, name):
+    mq.create_queue(name)
+    mq.send_batch(name, [mqlite.message("x", group_id="g")] * 6)
+    messages = []
+    for _ in range(6):
+        [message] = messages or mq.receive(name)
+        _, messages = mq._complete_and_lease(name, [message.lease], is_worker=True)
+
+
+STORIES = calls.messages, calls.worker_claims, task_claims, successors
 
 
 @pytest.mark.parametrize("mode", ["standard", "group_fifo"])
