@@ -238,7 +238,7 @@ def undo(
             queue.finished.pop(seq, None)
             insort(queue.rows, row, key=lambda each: each.seq)
             undone += 1
-        elif row is not None and holds(world, row, token):
+        elif row is not None and (row.state, row.token) == ("locked", token):  # Even if expired.
             release(row)
             undone += 1
     return undone

@@ -38,6 +38,7 @@ DELIBERATE_SCANS = {
     "*: searches: *": "no index covers a job's limit, or the reason why it is deferred",
     "*: job_states: *": "jobs share the indexes of states with plain messages and other phases",
     "old: pausing_an_old_task: PauseTask: job_*": "it reads the task's jobs or the due messages, whichever are fewer",
+    "old: pausing_an_old_task: PauseTask: paging.*": "it looks into each of the many queues",
     "*: pass payloads: *": "the hourly search for orphans reads each table, in chunks",
     "*: retention.SELECT_NEWEST_OVER_COUNT": "it counts a queue's dead letters, up to its bound",
 }

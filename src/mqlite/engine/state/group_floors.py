@@ -28,6 +28,8 @@ _LIFETIME_MS: Final = 600_000
 
 PG_ENTRIES_READ: Final = "pg_stat_get_xact_tuples_returned('mqlite_messages_line'::regclass)"
 """SQL for the number of entries that this transaction has read from the index of groups."""
+_OWN_HASH: Final = lookups.group_hash("fifo_group")
+IN_ORDER_SQL: Final = lookups.by_seq(first=f"queue_id, {_OWN_HASH}")
 _PG_NOW: Final = "floor(extract(epoch FROM now()) * 1000)::bigint"
 
 
@@ -38,17 +40,33 @@ def _is_floor_of(queue_id: str, group: str) -> str:
     )
 
 
-def is_above_sql(seq: str, queue_id: str, group: str) -> str:
-    """Returns an addition to a condition, which starts a search of a group at its floor."""
-    floor = f"""(
+def _floor_sql(queue_id: str, group: str) -> str:
+    return f"""coalesce((
         SELECT mark.seq FROM mqlite_group_floors AS mark WHERE {_is_floor_of(queue_id, group)}
-         ORDER BY mark.seq DESC LIMIT 1)"""
-    return dialects("", postgres=f" AND {seq} > coalesce({floor}, 0)")
+         ORDER BY mark.seq DESC LIMIT 1), 0)"""
 
 
-def in_group_sql(queue_id: str, group: str) -> str:
-    """Like `lookups.in_group`, for a search from the group's front that runs for each message."""
-    return lookups.in_group(queue_id, group) + is_above_sql("seq", queue_id, group)
+def is_above_sql(seq: str, queue_id: str, group: str) -> str:
+    """Returns an addition to a condition, which starts a search of a group at its floor. `seq` must
+    be an expression that the primary key cannot serve."""
+    return dialects("", postgres=f" AND {seq} > {_floor_sql(queue_id, group)}")
+
+
+def in_group_sql(queue_id: str, group: str, after: str = "") -> str:
+    """Like `lookups.in_group`, for a search from the group's front that runs for each message. Sort it
+    with `IN_ORDER_SQL`.
+
+    A plain `seq > floor` would let a plan for a nearly empty table read the whole primary key. Only the
+    index of groups can serve a comparison of rows, and only if no other condition gives it a start.
+    """
+    floor = _floor_sql(queue_id, group)
+    start = f"greatest({floor}, {after})" if after else floor
+    wanted = lookups.group_hash(group)
+    return f"{lookups.in_queue(queue_id)} AND " + dialects(
+        f"fifo_group = {group}" + (f" AND seq > {after}" if after else ""),
+        postgres=f"""({_OWN_HASH}, seq) > ({wanted}, {start}) AND {_OWN_HASH} <= {wanted}
+        AND CASE WHEN fifo_group = {group} THEN 1 END IS NOT NULL""",
+    )
 
 
 def pg_raise_sql(select: str) -> str:
