@@ -44,7 +44,7 @@ spec:
           type: RuntimeDefault
       initContainers:
         - name: migrate
-          image: registry.example.com/mqlite:0.13.0
+          image: registry.example.com/mqlite:0.14.0
           args: ["migrate"]
           env:
             - &database
@@ -67,7 +67,7 @@ spec:
               mountPath: /data
       containers:
         - name: broker
-          image: registry.example.com/mqlite:0.13.0
+          image: registry.example.com/mqlite:0.14.0
           args: ["serve", "--addr", ":6754"]
           env:
             - *database

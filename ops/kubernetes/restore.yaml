@@ -19,7 +19,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: shell
-      image: registry.example.com/mqlite:0.13.0
+      image: registry.example.com/mqlite:0.14.0
       command: ["sleep", "infinity"]
       env:
         - name: MQLITE_DB
