@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -143,6 +144,7 @@ def test_a_dead_letter_is_corrected_and_the_command_says_how_to_deliver_it(cli, 
         (["--seq", "1"], "give at least one of --body"),
         (["--seq", "1", "--body", "x", "--file", "y"], "not both"),
         (["--seq", "1", "--file", "missing"], "missing"),
+        (["--seq", "1", "--file", os.devnull], "the new body is empty"),
         (["--seq", "9", "--body", "x"], "has no unfinished message 9"),
         (["--body", "x"], "--seq"),
         (["--seq", "2", "--seq", "1", "--body", "x"], "only once"),
@@ -155,7 +157,7 @@ def test_a_wrong_correction_changes_nothing(cli, ok, options, error):
     assert ok("peek", "q", "--output", "json") == before
 
 
-@pytest.mark.parametrize("text", ["", "{order: 7}", '{"order": 7,}'])
+@pytest.mark.parametrize("text", [" ", "{order: 7}", '{"order": 7,}'])
 def test_a_body_of_json_is_replaced_only_by_json(cli, ok, tmp_path, text):
     ok("send", "other", "[1]", "--content-type", "application/json")
     (file := tmp_path / "body").write_text(text)

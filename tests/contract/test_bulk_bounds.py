@@ -133,12 +133,13 @@ def test_only_the_last_bound_reports_the_copies_that_remain(mq: MQ) -> None:
     assert mq.stats("q").total == 0
 
 
-def test_a_delete_that_includes_a_history_refuses_a_bound(mq: MQ) -> None:
+@pytest.mark.parametrize("options", [{}, {"queue": "events"}, {"erase": True}])
+def test_a_delete_that_includes_a_history_refuses_a_bound(mq: MQ, options) -> None:
     mq.create_topic("events", retain="1d")
     mq.subscribe("events", "q")
     mq.publish("events", "x", properties={"tenant": "a"})
-    request = BulkStep(action="delete", properties={"tenant": "a"}, states=["active", "completed"])
+    request = BulkStep(action="delete", properties={"tenant": "a"}, **options)
     _, bounds = count(mq, request)
-    with pytest.raises(InvalidArgument, match="history of topic 'events'"):
+    with pytest.raises(InvalidArgument, match="a bound cannot cover"):
         run(mq, request, bounds)
     assert mq.stats("q").active == 1

@@ -24,10 +24,10 @@ def mq(world):
     return world.mq
 
 
-def build(mq, lock_duration=None, **options):
+def build(mq, lock_duration=None, function=lambda: None, **options):
     app = mqlite.App(mq, lock_duration=lock_duration)
     app.task(lambda job: None, name="alert", queue=options.get("queue", "default"))
-    app.task(lambda: None, **{"name": "nightly"} | options)
+    app.task(function, **{"name": "nightly"} | options)
     return app
 
 
@@ -186,12 +186,31 @@ def test_a_moved_task_gets_no_second_schedule(mq):
     assert [each.queue for each in mq.list_schedules() if each.name == "digest-7"] == ["batch"]
 
 
+@pytest.mark.filterwarnings("ignore:.*so both run")
+def test_a_region_may_get_its_schedule_before_the_declared_queue(mq):
+    app = mqlite.App(mq, queues=["default", "eu"])
+    task = app.task(lambda: None, name="clean")
+    app.prepare()
+    for queue in "eu", "default":
+        mq.create_schedule("clean", cron=TWO, job=task.using(queue=queue).job())
+    assert [each.queue for each in mq.list_schedules()] == ["default", "eu"]
+
+
+def test_a_restarted_worker_with_other_parameters_restores_its_schedule(mq):
+    start(mq, "first", cron=TWO)(stopped=True)
+    start(mq, "other", function=lambda day="": None)
+    assert schedules(mq) == []
+    start(mq, "second", cron=TWO)
+    assert schedules(mq) == [("nightly", TWO, False)]
+
+
 def test_other_programs_with_the_same_names_change_nothing(mq):
     start(mq, "worker", cron=TWO, lock_duration="2m")(stopped=True)
     for _ in range(3):
         build(mq, queue="theirs").prepare()
         worker = start(mq, f"worker {_}", cron=TWO, lock_duration="2m")
         build(mq).prepare()  # A program that only enqueues the task.
+        build(mq, function=lambda day="": None).prepare()
         worker(stopped=True)
         assert schedules(mq) == [("nightly", TWO, False)]
     assert mq.list_queues()[0].config.lock_duration_ms == 120_000

@@ -33,6 +33,7 @@ def save(how):
     elif how == "callback":
         transaction.on_commit(lambda: call("callback"))
     else:
+        Group.objects.filter(name="missing").update(name="saved")
         Group.objects.count()
 
 

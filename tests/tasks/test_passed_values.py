@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
-from enum import Enum, StrEnum
+from enum import Enum, Flag, StrEnum
 from itertools import count
 from math import inf, nan
 
@@ -110,6 +110,36 @@ def test_a_checkpoint_comes_back_as_a_member_if_it_was_one(stored_app, stored):
 
     stored_app.task(flow, name="flow").enqueue().result()
     assert seen == [Risk.LOW, stored]
+
+
+Rate = Enum("Rate", {"LOW": 0.5, "HIGH": 1.5})
+Pair = Enum("Pair", {"UNSET": object(), "A": (1, "a"), "B": (2, "b")})
+Optional = Enum("Optional", {"NONE": None, "X": "x"})
+Rights = Flag("Rights", "READ WRITE")
+Phase, Sentinel = Enum("Phase", "LOAD SEND"), Enum("Sentinel", "MISSING")
+
+
+@pytest.mark.parametrize(
+    ("default", "stored", "restored"),
+    [
+        (Rate.LOW, Rate.HIGH, Rate.HIGH),
+        (Pair.A, Pair.B, Pair.B),
+        (Optional.X, Optional.NONE, Optional.NONE),
+        (Rights.READ, Rights.READ | Rights.WRITE, Rights.READ | Rights.WRITE),
+        (Sentinel.MISSING, Sentinel.MISSING, Sentinel.MISSING),
+        (Sentinel.MISSING, Phase.LOAD, 1),
+    ],
+)
+def test_a_checkpoint_may_be_a_member_of_any_enum(app, default, stored, restored):
+    seen = []
+
+    def flow():
+        seen.append(current_task().restore("phase", default))
+        current_task().checkpoint("phase", stored)
+        current_task().sleep("nap", 1)
+
+    app.task(flow, name="flow").enqueue().result()
+    assert seen == [default, restored]
 
 
 class Moment(datetime): ...

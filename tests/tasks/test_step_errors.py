@@ -436,3 +436,21 @@ def test_an_unusable_transaction_is_refused_before_the_function_runs(on_file, ca
         with pytest.raises(mqlite.JobFailed, match=r"mqlite\.errors"):
             run(app, flow)
     assert calls == []
+
+
+def test_the_timeout_of_an_escalation_is_not_called_final(app, calls):
+    def flow():
+        calls.step("ask")
+        try:
+            return current_task().wait_signal("approval", timeout="10m")
+        except TimeoutError:
+            calls.step("escalate")
+            return current_task().wait_signal("override", timeout="10m")
+
+    job = app.task(flow, name="flow").enqueue()
+    with pytest.raises(mqlite.JobFailed):
+        job.result()
+    assert "no retry repeats" not in job.status().error
+    job.signal("override", 5)
+    job.retry()
+    assert job.result() == 5

@@ -12,8 +12,10 @@ from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import mqlite
+from joins.servers import arguments
 from mqlite import current_task, testing
 from mqlite.requests.resumable import ConfirmSteps
+from support import postgres
 from tasks.test_step_errors import Calls
 from tasks.test_strict_steps import enqueue
 
@@ -75,6 +77,7 @@ WRITES = {
     "delete": lambda session, order: session.delete(order),
     "savepoint": add_in_savepoint,
     "update": lambda session, _: session.execute(sqlalchemy.update(Order).values(state="paid")),
+    "returning": execute("UPDATE orders SET state = 'paid' RETURNING id"),
     "comment": execute("/* a tag */ -- and a line\n insert into orders values (2, 'new')"),
     "with": execute("WITH ids(id) AS (SELECT 2) INSERT INTO orders SELECT id, 'new' FROM ids"),
 }
@@ -163,18 +166,18 @@ def test_a_session_on_a_connection_that_commits_later_is_not_blamed(app, shop):
     assert shop.orders() == {1: "new", 2: "new"}
 
 
-@pytest.mark.parametrize("write", ["add", "flush"])
+@pytest.mark.parametrize("write", ["add", "flush", "update of no row"])
 def test_only_a_write_that_has_locked_the_queues_own_file_fails_at_once(shop, write):
     def flow():
         with shop.sessions.begin() as session:
-            shop.save(WRITES[write], session, None)
+            shop.save((WRITES | HARMLESS)[write], session, None)
 
     app = mqlite.App()
     with mqlite.open(shop.path, clock=mqlite.ManualClock()) as mq, testing.open_app(app, mq):
         job = enqueue(app, flow)
         with suppress(mqlite.JobFailed):
             job.result()
-        assert job.status().error.startswith("InTransaction") == (write == "flush")
+        assert job.status().error.startswith("InTransaction") == (write != "add")
     assert (2 in shop.orders(), shop.calls) == (write == "add", ["save"])
 
 
@@ -236,6 +239,8 @@ HARMLESS = {
     "rollback": roll_back_inside,
     "read": lambda session, _: session.query(Order).count(),
     "quoted word": execute("WITH words(word) AS (SELECT 'INSERT') SELECT word FROM words"),
+    "update of no row": execute("UPDATE orders SET state = 'paid' WHERE id = 9"),
+    "delete of no row": lambda session, _: session.query(Order).filter_by(id=9).delete(),
     "equal value": lambda _, order: setattr(order, "state", order.state),
 }
 
@@ -321,6 +326,70 @@ def test_a_flush_under_autocommit_is_a_commit(app, shop):
     assert shop.orders() == {1: "new", 2: "new"}
 
 
+@pytest.mark.parametrize("how", ["driver", "option", "connection", "statement"])
+def test_a_commit_that_only_the_driver_knows_counts(app, shop, how):
+    arguments = {"isolation_level": None} if how == "driver" else {}
+    engine = sqlalchemy.create_engine(f"sqlite:///{shop.path}", connect_args=arguments)
+
+    def write(session):
+        WRITES["flush"](session, None)
+        if how == "connection":
+            session.connection().commit()
+        elif how == "statement":
+            session.execute(text("COMMIT"))
+
+    def flow():
+        with orm.Session(engine) as session:
+            if how == "option":
+                session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+            shop.save(write, session)
+            shop.calls.step("mail", 1)
+
+    enqueue(app, flow).result()
+    engine.dispose()
+    assert shop.orders() == {1: "new", 2: "new"}
+
+
+def test_a_write_after_the_steps_own_commit_still_counts(app, shop):
+    def write(session):
+        session.execute(text("INSERT INTO orders VALUES (2, 'new')"))
+        session.commit()
+        session.execute(text("INSERT INTO orders VALUES (3, 'new')"))
+
+    def flow():
+        with shop.sessions() as session:
+            shop.save(write, session)
+            shop.calls.step("mail", 1)
+
+    assert_not_committed(enqueue(app, flow))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("commits", [True, False])
+def test_the_drivers_of_postgresql_say_whether_they_have_committed(app, driver, commits):
+    calls = Calls()
+
+    async def flow():
+        engine = create_async_engine(
+            f"postgresql+{driver}://",
+            connect_args=arguments(postgres.fresh_schema(), driver),
+            poolclass=sqlalchemy.NullPool,
+        )
+
+        async def save():
+            await session.execute(text("CREATE TEMPORARY TABLE ids (id integer)"))
+            await session.execute(text("INSERT INTO ids VALUES (1)"))
+            await session.execute(text("COMMIT" if commits else "SELECT 1"))
+
+        async with async_sessionmaker(engine)() as session:
+            await current_task().astep("save", save)
+            await current_task().astep("mail", calls.call, "mail", 1)
+
+    job = enqueue(app, flow)
+    job.result() if commits else assert_not_committed(job)
+
+
 def test_the_outer_transaction_of_a_test_counts_as_committed(app, shop):
     def flow():
         shop.save(session.add, Order(id=2))
@@ -340,8 +409,9 @@ app = mqlite.App()
 def flow():
     import sqlalchemy.orm
     with sqlalchemy.orm.Session(sqlalchemy.create_engine("sqlite://")) as session:
-        create = sqlalchemy.text("CREATE TABLE t (a)")
-        mqlite.current_task().step("save", lambda: bool(session.execute(create)))
+        session.execute(sqlalchemy.text("CREATE TABLE t (a)"))
+        insert = sqlalchemy.text("INSERT INTO t VALUES (1)")
+        mqlite.current_task().step("save", lambda: bool(session.execute(insert)))
     mqlite.current_task().sleep("nap", 1)
 
 with testing.open_app(app):

@@ -1,5 +1,7 @@
 """A process with nothing to do leaves the server alone, so that a serverless database can suspend."""
 
+import asyncio
+
 import pytest
 
 import mqlite
@@ -56,3 +58,29 @@ def test_a_later_receiver_is_woken_and_the_process_becomes_idle_again(url, mq):
 def test_a_process_with_a_schedule_keeps_running_it(url, mq):
     mq.create_schedule("tick", queue="q", cron="@every 4s", body="x")
     eventually(lambda: postgres.rows(url, "SELECT seq FROM mqlite_messages"))
+
+
+def leave_due_work(url, kind):
+    """Another process leaves a message that only maintenance makes receivable."""
+    with mqlite.open(url, clock=mqlite.ManualClock(1_600_000_000_000)) as other:
+        other.send("q", "x", delay=5 if kind == "delayed" else 0)
+        assert len(other.receive("q")) == (kind == "leased")
+
+
+@pytest.mark.parametrize("kind", ["delayed", "leased"])
+def test_the_next_receive_finds_what_has_become_due_meanwhile(url, mq, kind):
+    assert mq.receive("q") == []
+    wait_until_disconnected(url)
+    leave_due_work(url, kind)
+    assert [each.text for each in mq.receive("q")] == ["x"]
+
+
+def test_so_does_an_async_receive(url):
+    async def receive():
+        async with await mqlite.open_async(f"{url}&application_name=idle_sender") as mq:
+            await mq.create_queue("q")
+            wait_until_disconnected(url)
+            leave_due_work(url, "delayed")
+            return [each.text for each in await mq.receive("q")]
+
+    assert asyncio.run(receive()) == ["x"]

@@ -85,6 +85,18 @@ def driver_connection_of(connection: Any) -> Any:
     return strip_tracing_proxies(getattr(pooled, "driver_connection", pooled))
 
 
+def may_be_in_transaction(connection: Any) -> bool:
+    """Asks the driver of a sync SQLAlchemy `Connection`. Returns True for an unknown driver."""
+    if is_sqlalchemy_autocommit(connection):
+        return False
+    driver = driver_connection_of(connection)
+    if hasattr(driver, "is_in_transaction"):  # asyncpg
+        return bool(driver.is_in_transaction())
+    # psycopg's status is 0 outside of a transaction.
+    status = getattr(getattr(driver, "info", None), "transaction_status", True)
+    return bool(getattr(driver, "in_transaction", status))
+
+
 def django_connections() -> list[Any]:
     """Returns the connections that Django has created for this thread, if the process uses it."""
     connections = getattr(sys.modules.get("django.db"), "connections", None)

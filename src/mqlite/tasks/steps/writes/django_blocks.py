@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from mqlite.stores.transactions import orm
-from mqlite.tasks.steps.writes.open_writes import OpenWrites, is_write
+from mqlite.tasks.steps.writes.open_writes import OpenWrites, has_changed_nothing, is_write
 
 
 def connections_in_blocks() -> list[Any]:
@@ -36,9 +36,9 @@ class BlockWrites(OpenWrites):
         if self.connection.run_on_commit[-1:] != self._earlier_callback:
             self.note_write()
 
-    def _execute(self, execute: Any, sql: object, *arguments: Any) -> Any:
-        result = execute(sql, *arguments)
-        if is_write(sql):
+    def _execute(self, execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+        result = execute(sql, parameters, many, context)
+        if is_write(sql) and not has_changed_nothing(sql, context["cursor"]):
             self.note_write()
         return result
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final
 
 from mqlite.runtime.lazy_regex import lazy_regex
 
@@ -20,8 +20,6 @@ class OpenWrites:
 
     is_committed = False
     on_commit: Callable[[], None] | None = None
-    locked_file = ""
-    """The SQLite file whose write lock a session has taken for them, if any."""
 
     def holder(self) -> object:
         """Identifies the innermost open transaction or savepoint that has the writes. Returns None
@@ -45,3 +43,12 @@ def is_write(statement: object) -> bool:
         word in _CHANGES_ROWS and previous not in ("FOR", "KEY")  # as in FOR NO KEY UPDATE
         for previous, word in pairwise(words)
     )
+
+
+def has_changed_nothing(statement: str, cursor: Any) -> bool:
+    """Whether a write was a single UPDATE or DELETE that has found no row. The count is not reliable
+    with RETURNING, nor for an INSERT that a trigger redirects."""
+    if cursor.rowcount != 0 or cursor.description or ";" in statement.rstrip("; \n"):
+        return False
+    start = _FIRST_WORDS.match(statement)
+    return bool(start and start[1].upper() in ("UPDATE", "DELETE"))

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from mqlite.requests.current_messages import current_messages
 from mqlite.stores.transactions import orm
-from mqlite.tasks.steps.writes.open_writes import OpenWrites, is_write
+from mqlite.tasks.steps.writes.open_writes import OpenWrites, has_changed_nothing, is_write
 
 _MAX_COMPARED_OBJECTS: Final = 200
 """With more unflushed objects, a step notices only additional ones, so that a long loop stays fast."""
@@ -56,18 +56,23 @@ class SessionWatch:
         if _used_sessions.get():
             self.earlier_changes = {each: _read_changes(each) for each in used_sessions()}
         self.flushing_earlier_changes: set[Any] = set()
+        self.locked_files: set[str] = set()
+        """Once the step has ended: the SQLite files whose write lock its statements have taken."""
         self._writes: dict[Any, _SessionWrites] = {}
+        self._connections: dict[Any, set[Any]] = {}
+        """The connections that have executed its writes, by their session."""
 
-    def note_write(self, session: Any, connection: Any = None) -> None:
-        """`connection` has executed the write, unless it is still unflushed."""
-        if hasattr(session.bind, "get_nested_transaction"):
-            return  # The owner of the session's `Connection` decides on the commit, unseen.
+    def note_write(self, session: Any) -> None:
+        if _is_bound_to_connection(session):
+            return
         # Earlier writes that are still open enclose these, or share their transaction.
         writes = self._writes.get(session)
         if not (writes and writes.holder()) and (transaction := innermost_transaction(session)):
-            writes = self._writes[session] = _SessionWrites(transaction)
-        if writes and connection is not None and connection.dialect.name == "sqlite":
-            writes.locked_file = connection.engine.url.database or ""
+            self._writes[session] = _SessionWrites(transaction)
+
+    def note_connection(self, session: Any, connection: Any) -> None:
+        if not _is_bound_to_connection(session):
+            self._connections.setdefault(session, set()).add(connection)
 
     def note_unflushed_changes(self, session: Any) -> bool:
         """Returns whether the step has changes of its own that the session has yet to flush."""
@@ -87,11 +92,24 @@ class SessionWatch:
         self.is_running = False
         if not (self.earlier_changes or self._writes):
             return []
+        for session, connections in self._connections.items():
+            # A closed connection belongs to an earlier transaction of the session.
+            current = [each for each in connections if not (each.closed or each.invalidated)]
+            uncommitted = [*filter(orm.may_be_in_transaction, current)]
+            if current and not uncommitted:  # The driver has committed, unseen by the session.
+                self._writes.pop(session, None)
+            on_files = (each for each in uncommitted if each.dialect.name == "sqlite")
+            self.locked_files.update(each.engine.url.database or "" for each in on_files)
         for session in [*self.earlier_changes]:
             self.note_unflushed_changes(session)
         writes: list[OpenWrites] = [*self._writes.values()]
-        self.earlier_changes, self._writes = {}, {}
+        self.earlier_changes, self._writes, self._connections = {}, {}, {}
         return writes
+
+
+def _is_bound_to_connection(session: Any) -> bool:
+    """The owner of such a session's `Connection` decides on the commit, unseen."""
+    return hasattr(session.bind, "get_nested_transaction")
 
 
 def _running_watch() -> SessionWatch | None:
@@ -192,7 +210,7 @@ def _note_end_of_flush(session: Any, _: Any) -> None:
         watch.earlier_changes[session] = {}
 
 
-def _note_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+def _note_statement(connection: Any, cursor: Any, statement: str, *_: Any) -> None:
     found = current_messages.get() and _session_by_connection.get(connection)
     if not found or (session := found()) is None:
         return
@@ -200,8 +218,9 @@ def _note_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> N
     watch = _running_watch()
     if not watch or session in watch.flushing_earlier_changes or not is_write(statement):
         return
-    if not orm.is_sqlalchemy_autocommit(connection):
-        watch.note_write(session, connection)
+    watch.note_connection(session, connection)
+    if not (orm.is_sqlalchemy_autocommit(connection) or has_changed_nothing(statement, cursor)):
+        watch.note_write(session)
 
 
 def _note_autocommit(session: Any, _: Any) -> None:

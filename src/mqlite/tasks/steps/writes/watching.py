@@ -23,6 +23,7 @@ class WriteWatch:
 
     def __init__(self) -> None:
         self.open: list[OpenWrites] = []
+        self.locked_files: set[str] = set()
 
     def __enter__(self) -> None:
         self._sessions = sqlalchemy_sessions.SessionWatch()
@@ -38,6 +39,7 @@ class WriteWatch:
             block.stop()
         if writes := [*self._sessions.stop(), *self._blocks]:
             self.open = [each for each in writes if each.holder()]
+        self.locked_files = self._sessions.locked_files
 
 
 def _note_joined(library: str, connection: Any) -> None:
