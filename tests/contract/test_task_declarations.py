@@ -204,6 +204,18 @@ def test_a_restarted_worker_with_other_parameters_restores_its_schedule(mq):
     assert schedules(mq) == [("nightly", TWO, False)]
 
 
+def test_a_schedule_stays_for_a_worker_with_other_parameters_than_a_canary(mq):
+    worker = start(mq, "worker", cron=TWO)
+    canary = start(mq, "canary", cron=TWO, function=lambda day="": None)
+    other = start(mq, "other")
+    canary(stopped=True)
+    other()
+    assert schedules(mq) == [("nightly", TWO, False)]
+    worker(stopped=True)
+    other()
+    assert schedules(mq) == []
+
+
 def test_other_programs_with_the_same_names_change_nothing(mq):
     start(mq, "worker", cron=TWO, lock_duration="2m")(stopped=True)
     for _ in range(3):

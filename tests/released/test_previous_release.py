@@ -17,9 +17,9 @@ from mqlite.cli import main
 from released import recordings
 from released.history import PREVIOUS, PREVIOUS_FORMAT, ROOT, source_of
 from released.test_migration import contents
-from support import databases
+from support import databases, patience
 from support.external import free_port, is_listening
-from support.patience import PATIENCE_S, eventually, lines, start
+from support.patience import PATIENCE_S, eventually, lines
 from tasks.test_library_errors import SERVICE
 
 pytestmark = pytest.mark.slow
@@ -346,17 +346,21 @@ def test_children_and_redriven_jobs_of_0_3_are_found_by_their_properties(url, st
 
 def test_an_earlier_client_lists_a_worker_whose_subscriber_has_a_failure_handler(tmp_path):
     token = "x" * 32
-    program = f"import sys, mqlite; print(len(mqlite.connect(sys.argv[1], token={token!r}).list_workers()))"
+    program = (
+        "import sys, mqlite; print(len(mqlite.connect(sys.argv[1], token=input()).list_workers()))"
+    )
     with mqlite.open(tmp_path / "mq.db") as mq, mq.serving(tokens=[token]) as address:
         app = mqlite.App(mq)
         alert = app.task(lambda job: None, name="alert")
         app.subscriber("orders", "billing", on_failure=alert)(lambda message: None)
-        running = start(app.run, handle_signals=False)
+        running = patience.start(app.run, handle_signals=False)
         try:
             eventually(mq.list_workers)
             environment = os.environ | {"PYTHONPATH": str(source_of(PREVIOUS))}
             command = [sys.executable, "-c", program, address]
-            assert subprocess.check_output(command, env=environment, text=True) == "1\n"
+            assert (
+                subprocess.check_output(command, env=environment, input=token, text=True) == "1\n"
+            )
         finally:
             app.stop()
             running.result(PATIENCE_S)

@@ -1,12 +1,16 @@
 """A gather with `fail_fast` cancels its other children, and one retry continues them."""
 
+import psycopg
 import pytest
 
 import mqlite
+from joins.servers import arguments
 from mqlite import current_task, testing
 from mqlite.engine.jobs.cancel_call_enqueueing import catch_up
 from mqlite.requests.resumable import Gather
+from mqlite.stores.postgres.location import parse_location
 from mqlite.testing.inline import InlineRunner
+from support import postgres
 
 
 class Feed:
@@ -234,3 +238,34 @@ def test_a_gather_over_its_limit_can_be_caught_but_is_not_retried(app, monkeypat
     status = feed.start(lambda: [*map(feed.job, "abc")]).status()
     assert (status.state, status.attempts) == ("failed", 1)
     assert "MessageTooLarge" in status.error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fails", [True, False])
+def test_a_chain_that_is_being_settled_keeps_its_failure_handler(fails):
+    url, clock = postgres.fresh_schema(), mqlite.ManualClock()
+    with mqlite.open(url, clock=clock) as mq:
+        mq.create_queue("q", lock_duration="30s")
+        mq.enqueue("q", id="parent")
+        [parent] = mq.receive("q")
+        bad, charge, ship, refund = (
+            mqlite.job("q", id=id_) for id_ in ("bad", "charge", "ship", "refund")
+        )
+        jobs = [bad, *mqlite.chain(charge, ship, on_failure=refund)]
+        mq.do(Gather("q", *parent.lease, name="all", jobs=jobs, fail_fast=True))
+        bad, charge = mq.receive("q", max_messages=2)
+        with psycopg.connect(**arguments(url)) as settling:
+            table = f"{parse_location(url).schema}.mqlite_messages"
+            settling.execute(f"SELECT 1 FROM {table} WHERE seq = {charge.seq_number} FOR UPDATE")
+            bad.reject()
+            mq.core.run_plan(catch_up())
+        charge.reject() if fails else charge.complete()
+        clock.advance(5000)
+        mq.core.run_plan(catch_up())
+        assert [mq.get_job(id_).state for id_ in ("ship", "refund")] == [
+            "canceled",
+            "queued" if fails else "canceled",
+        ]
+        if not fails:
+            mq.receive("q")[0].reject()
+            assert {*mq.retry_job("parent").restored} >= {"ship", "refund"}

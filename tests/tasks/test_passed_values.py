@@ -116,7 +116,15 @@ Rate = Enum("Rate", {"LOW": 0.5, "HIGH": 1.5})
 Pair = Enum("Pair", {"UNSET": object(), "A": (1, "a"), "B": (2, "b")})
 Optional = Enum("Optional", {"NONE": None, "X": "x"})
 Rights = Flag("Rights", "READ WRITE")
-Phase, Sentinel = Enum("Phase", "LOAD SEND"), Enum("Sentinel", "MISSING")
+Phase, Sentinel = Enum("Phase", "LOAD SEND"), Enum("Sentinel", "MISSING EMPTY")
+
+
+class Lenient(Enum):
+    A, UNKNOWN = (1, "a"), (0, "")
+
+    @classmethod
+    def _missing_(cls, value):
+        return cls.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -128,6 +136,11 @@ Phase, Sentinel = Enum("Phase", "LOAD SEND"), Enum("Sentinel", "MISSING")
         (Rights.READ, Rights.READ | Rights.WRITE, Rights.READ | Rights.WRITE),
         (Sentinel.MISSING, Sentinel.MISSING, Sentinel.MISSING),
         (Sentinel.MISSING, Phase.LOAD, 1),
+        (Rights.READ, Phase.SEND, 2),
+        (Phase.LOAD, Enum("Phase", "LOAD FORMER_NAME").FORMER_NAME, Phase.SEND),
+        (Phase.LOAD, Enum("FormerName", "LOAD SEND").SEND, Phase.SEND),
+        (Rights.READ, Rights(0), Rights(0)),
+        (Lenient.UNKNOWN, Lenient.A, Lenient.A),
     ],
 )
 def test_a_checkpoint_may_be_a_member_of_any_enum(app, default, stored, restored):

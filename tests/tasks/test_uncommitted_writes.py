@@ -12,10 +12,9 @@ from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import mqlite
-from joins.servers import arguments
+from joins.servers import arguments, database
 from mqlite import current_task, testing
 from mqlite.requests.resumable import ConfirmSteps
-from support import postgres
 from tasks.test_step_errors import Calls
 from tasks.test_strict_steps import enqueue
 
@@ -373,7 +372,7 @@ def test_the_drivers_of_postgresql_say_whether_they_have_committed(app, driver, 
     async def flow():
         engine = create_async_engine(
             f"postgresql+{driver}://",
-            connect_args=arguments(postgres.fresh_schema(), driver),
+            connect_args=arguments(database(), driver),
             poolclass=sqlalchemy.NullPool,
         )
 
