@@ -120,6 +120,14 @@ def test_no_program_upgrades_a_server(earlier, capsys):
 
 
 @on("postgres")
+@pytest.mark.parametrize("release", ["0.13.0"])
+def test_a_table_that_a_restore_has_left_behind_is_replaced(earlier):
+    postgres.rows(earlier, "CREATE TABLE mqlite_group_floors AS SELECT 1 AS seq")
+    recordings.migrate(earlier)
+    assert postgres.rows(earlier, "SELECT queue_id FROM mqlite_group_floors") == []
+
+
+@on("postgres")
 def test_a_migration_works_through_a_pooler(earlier):
     with pooler(1) as url:
         pooled = url.replace("/postgres?", f"{urlsplit(earlier).path}?")

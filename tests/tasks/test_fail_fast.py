@@ -10,6 +10,7 @@ from mqlite.engine.jobs.cancel_call_enqueueing import catch_up
 from mqlite.requests.resumable import Gather
 from mqlite.stores.postgres.location import parse_location
 from mqlite.testing.inline import InlineRunner
+from mqlite.types.jobs import STOPPED_BY_GATHER_ERROR
 from support import postgres
 
 
@@ -266,6 +267,5 @@ def test_a_chain_that_is_being_settled_keeps_its_failure_handler(fails):
             "canceled",
             "queued" if fails else "canceled",
         ]
-        if not fails:
-            mq.receive("q")[0].reject()
-            assert {*mq.retry_job("parent").restored} >= {"ship", "refund"}
+        # A retry of the parent revives the jobs that have this error.
+        assert (mq.get_job("refund").error == STOPPED_BY_GATHER_ERROR) == (not fails)

@@ -44,6 +44,8 @@ UPDATE mqlite_jobs SET canceled_after = substr(error, 20, length(error) - 39)
 -- 1: the schedule's creator has chosen its queue, which therefore is no former queue of its task.
 ALTER TABLE mqlite_schedules ADD COLUMN has_chosen_queue INTEGER NOT NULL DEFAULT 0;
 
+-- `pg_restore --clean` of an earlier dump leaves this table behind.
+DROP TABLE IF EXISTS mqlite_group_floors;
 -- Only PostgreSQL has rows here; see `engine/state/group_floors.py`. A group is named by two hashes.
 CREATE TABLE mqlite_group_floors (
     queue_id    INTEGER NOT NULL,
