@@ -2,7 +2,7 @@
 
     .venv/bin/python tools/record_release.py NAME PYTHON
 
-PYTHON is the interpreter of an environment with the release, its extras and pytest.
+PYTHON is the interpreter of an environment with the release, its extras, SQLAlchemy and pytest.
 """
 
 from __future__ import annotations

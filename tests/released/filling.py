@@ -11,6 +11,7 @@ import hashlib
 from contextlib import closing
 from datetime import date
 from decimal import Decimal
+from enum import Enum
 from importlib.util import find_spec
 from typing import Any
 from unittest.mock import patch
@@ -58,6 +59,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= typed_values(mq) | periodic_failure(mq) | declarations(mq)
     if hasattr(mqlite, "TooManySubscriptions"):
         notes |= lifetimes(mq) | kept_mismatch(mq) | ordered_jobs(mq) | deploys(mq)
+    if hasattr(mq, "update_message"):
+        notes |= long_workflows(mq) | repairs(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -657,6 +660,111 @@ def deploys(mq):
             app.prepare()
     mq.update_schedule("sweep", cron="0 3 1 1 *", subject="sweep")
     return {"deploys": "sweep"}
+
+
+Phase = Enum("Phase", "START LOADED")
+
+
+def declare_long_workflows(mq, calls):
+    """An app with tasks that recover in each step, fail fast, lose a write, and refund after a wait."""
+    from sqlalchemy import create_engine, orm, text
+
+    app = mqlite.App(mq, queue="payouts", retries=0)
+
+    def call(name):
+        calls.append(name)
+        if calls.count(name) == 1:
+            raise ConnectionError(name)
+
+    @app.task(name="payout", retries=2, backoff=0, retries_per_step=True)
+    def payout():
+        task = mqlite.current_task()
+        phase = task.restore("phase", Phase.START)
+        for name in "abcd":
+            task.step(name, call, name)
+            if name == "b":
+                task.checkpoint("phase", Phase.LOADED)
+                task.wait_signal("released")
+        return phase.name
+
+    @app.task(name="row")
+    def row(number):
+        if number == 0 and "broken" in calls:
+            raise ValueError("broken")
+        return number
+
+    @app.task(name="feed")
+    def feed():
+        rows = [row.job(0), row.using(delay="1h").job(1)]
+        return mqlite.current_task().gather("rows", rows, fail_fast=True)
+
+    @app.task(name="booking")
+    def booking():
+        engine = create_engine("sqlite://")
+        try:
+            with orm.Session(engine) as session:
+                session.execute(text("CREATE TABLE seats (number)"))
+                insert = text("INSERT INTO seats VALUES (1)")
+                mqlite.current_task().step("save", lambda: session.execute(insert).rowcount)
+        finally:
+            engine.dispose()
+        mqlite.current_task().sleep("pause", "1h")
+
+    @app.task(name="purchase")
+    def purchase():
+        task = mqlite.current_task()
+        task.step("charge", str)
+        try:
+            task.wait_signal("approved", timeout=0)
+        except TimeoutError:
+            task.step("refund", str)
+            raise
+
+    return app, [payout, feed, booking, purchase]
+
+
+def long_workflows(mq):
+    """Each job is named after its task."""
+    app, declared = declare_long_workflows(mq, ["broken"])
+    with testing.open_app(app, mq):
+        for task in declared:
+            task.using(id=task.name).enqueue()
+        testing.work(app)
+    return {"long_workflows": True}
+
+
+def declare_shipping(mq, calls):
+    """An app with a subscriber that rejects an empty address, and a task for two regions."""
+    app = mqlite.App(mq, queue="shipping alerts", queues=["shipping alerts", "shipping eu"])
+
+    @app.task(name="shipping alert")
+    def alert(job: mqlite.Job) -> None:
+        calls.append(job.group_id)
+
+    @app.subscriber("parcels", "shipping", on_failure=alert, block_on_dead_letter=True)
+    def ship(message: mqlite.Delivery) -> None:
+        if not message.json()["address"]:
+            raise mqlite.Reject("no address")
+        calls.append(message.json()["address"])
+
+    return app, app.task(name="stocktake")(lambda: None)
+
+
+def repairs(mq):
+    """A corrected dead letter that blocks its group, a key with two lists, and a region's schedule."""
+    app, stocktake = declare_shipping(mq, [])
+    with testing.open_app(app, mq):
+        app.prepare()
+        for address in ("", "second", ""):
+            mq.publish("parcels", json={"address": address}, group_id="a")
+        testing.work(app)
+        mq.create_schedule(
+            "stock", cron="0 0 1 1 *", job=stocktake.using(queue="shipping eu").job()
+        )
+    mq.update_message("shipping", mq.peek("shipping")[0].seq_number, json={"address": "first"})
+    lists = {"send_queues": ["shipping eu"], "listen_queues": ["shipping"]}
+    key = mq.create_key(mqlite.generate_key_id(), name="carrier", **lists)
+    return {"repairs": key.token.removeprefix("mqk_")}
 
 
 def schedules(mq: Any) -> None:

@@ -51,6 +51,8 @@ _COMMANDS = f"""
     create-queue e; send e x --group g; erase --queue e --group-id g
     jobs enqueue e x {_WEIGHTED}; jobs enqueue e x {_WEIGHTED} --id w; jobs show w
     limits set w --quota 9 --share-concurrency 2; limits list
+    create-queue c; schedule c x --at 1h; update-message c --seq SEQ --body y; jobs list --awaiting go
+    key create --name two --send c --listen b; key list
     subscribe t brief --lifetime 1h; list-subscriptions; delete-subscription t brief
     topics pause u; topics resume u; topics delete u; status; observe; unsubscribe t s
 """
