@@ -345,7 +345,7 @@ def test_children_and_redriven_jobs_of_0_3_are_found_by_their_properties(url, st
 
 
 def test_an_earlier_client_lists_a_worker_whose_subscriber_has_a_failure_handler(tmp_path):
-    token = "x" * 32
+    token = "token-of-an-earlier-client"
     program = (
         "import sys, mqlite; print(len(mqlite.connect(sys.argv[1], token=input()).list_workers()))"
     )
