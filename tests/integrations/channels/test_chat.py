@@ -48,7 +48,9 @@ urlpatterns = [path("", lambda request: HttpResponse({PAGE!r})), path("announce"
 sockets = URLRouter([path("ws/<slug:room>", Chat.as_asgi())])
 app = ProtocolTypeRouter(dict(http=get_asgi_application(), websocket=sockets))
 """
-SERVERS = [["daphne", "-v", "0"], ["uvicorn", "--log-level", "error"]] * 2
+# daphne drops a handshake after 5 s. On a busy machine, the first one can need longer to create the tables.
+DAPHNE = ["daphne", "-v", "0", "--websocket_connect_timeout", str(int(PATIENCE_S))]
+SERVERS = [DAPHNE, ["uvicorn", "--log-level", "error"]] * 2
 
 
 def is_listening(port):
