@@ -115,7 +115,7 @@ def test_a_checkpoint_comes_back_as_a_member_if_it_was_one(stored_app, stored):
 Rate = Enum("Rate", {"LOW": 0.5, "HIGH": 1.5})
 Pair = Enum("Pair", {"UNSET": object(), "A": (1, "a"), "B": (2, "b")})
 Optional = Enum("Optional", {"NONE": None, "X": "x"})
-Rights = Flag("Rights", "READ WRITE")
+Rights, Word = Flag("Rights", "READ WRITE"), StrEnum("Word", "NEW")
 Phase, Sentinel = Enum("Phase", "LOAD SEND"), Enum("Sentinel", "MISSING EMPTY")
 
 
@@ -139,6 +139,8 @@ class Lenient(Enum):
         (Rights.READ, Phase.SEND, 2),
         (Phase.LOAD, Enum("Phase", "LOAD FORMER_NAME").FORMER_NAME, Phase.SEND),
         (Phase.LOAD, Enum("FormerName", "LOAD SEND").SEND, Phase.SEND),
+        (Phase.LOAD, Enum("Phase", "SEND LOAD").SEND, Phase.SEND),
+        (Word.NEW, StrEnum("Word", "NEW OLD").OLD, "old"),
         (Rights.READ, Rights(0), Rights(0)),
         (Lenient.UNKNOWN, Lenient.A, Lenient.A),
     ],
@@ -153,6 +155,17 @@ def test_a_checkpoint_may_be_a_member_of_any_enum(app, default, stored, restored
 
     app.task(flow, name="flow").enqueue().result()
     assert seen == [default, restored]
+
+
+def test_a_checkpoint_whose_member_a_deploy_has_removed_fails_the_job(app):
+    def flow():
+        phase = current_task().restore("phase", Phase.LOAD)
+        current_task().checkpoint("phase", Enum("Phase", "LOAD SEND CHECK").CHECK)
+        current_task().sleep("nap", 1)
+        return phase is Phase.LOAD
+
+    with pytest.raises(mqlite.JobFailed, match=r"'phase' is Phase\.CHECK, which that enum no"):
+        app.task(flow, name="flow", retries=0).enqueue().result()
 
 
 class Moment(datetime): ...
