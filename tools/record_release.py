@@ -17,6 +17,8 @@ from contextlib import chdir
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from traceback import FrameSummary, StackSummary
+from typing import Any
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
 sys.path.insert(0, str(TESTS))
@@ -51,10 +53,20 @@ def main() -> None:
     surface.save(surface.merged(surface.load() if surface.SNAPSHOT.exists() else {}, recorded))
 
 
+def omit_paths_from_tracebacks() -> None:
+    """The databases store tracebacks, which must not contain this machine's paths."""
+    format_frame = StackSummary.format_frame_summary
+
+    def with_short_name(stack: StackSummary, frame: FrameSummary, **options: Any) -> str:
+        text = format_frame(stack, frame, **options)
+        return text.replace(frame.filename, Path(frame.filename).name)
+
+    StackSummary.format_frame_summary = with_short_name
+
+
 def write(server: str) -> None:
     """Runs under the release's interpreter, in an empty folder."""
-    # Stored tracebacks must not contain the path of this checkout.
-    exec(compile(Path(filling.__file__).read_bytes(), "filling.py", "exec"), vars(filling))
+    omit_paths_from_tracebacks()
     databases = {"sqlite": "mq.db"}
     if find_spec("mqlite.stores.postgres"):
         databases["postgres"] = f"{server}&schema=mqlite"
