@@ -13,7 +13,7 @@ from contract.looks import bodies, counts, one
 from contract.ways import Blocking, World
 from mqlite.clock import ManualClock
 from mqlite.queue import MQ, AsyncMQ
-from support.patience import eventually, start
+from support.patience import start
 
 IN_PROCESS = pytest.mark.parametrize("way", ["sync", "async"])
 SYNC = pytest.mark.parametrize("way", ["sync"])
@@ -227,8 +227,8 @@ def test_a_cancelled_receive_gives_its_claim_back_uncounted(world: World) -> Non
 
     for delay in range(40):
         if not mq.loop.run(race(delay)):
-            eventually(lambda: counts(mq, "q") == {"active": 1})
-            assert one(mq, "q").delivery_count == 1
+            # The message is also active before the canceled claim, which may not have run yet.
+            assert one(mq, "q", wait=20).delivery_count == 1
         for message in mq.peek("q"):
             assert message.state == "locked"
         world.later(30_000)
