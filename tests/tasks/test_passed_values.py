@@ -142,6 +142,8 @@ class Lenient(Enum):
         (Phase.LOAD, Enum("Phase", "SEND LOAD").SEND, Phase.SEND),
         (Word.NEW, StrEnum("Word", "NEW OLD").OLD, "old"),
         (Rights.READ, Rights(0), Rights(0)),
+        (Rights.READ, Flag("Rights", "RUN READ WRITE")(6), Rights.READ | Rights.WRITE),
+        (Rights.READ, Flag("Rights", "READ FORMER_NAME")(3), Rights.READ | Rights.WRITE),
         (Lenient.UNKNOWN, Lenient.A, Lenient.A),
     ],
 )
@@ -157,14 +159,23 @@ def test_a_checkpoint_may_be_a_member_of_any_enum(app, default, stored, restored
     assert seen == [default, restored]
 
 
-def test_a_checkpoint_whose_member_a_deploy_has_removed_fails_the_job(app):
+@pytest.mark.parametrize(
+    ("default", "stored"),
+    [
+        (Phase.LOAD, Enum("Phase", "LOAD SEND CHECK").CHECK),
+        (Phase.LOAD, Enum("Phase", "LOAD CHECK SEND").CHECK),
+        (Rights.READ, Flag("Rights", "READ CHECK WRITE").CHECK),
+        (Rights.READ, Flag("Rights", "READ CHECK WRITE")(3)),
+    ],
+)
+def test_a_checkpoint_whose_member_a_deploy_has_removed_fails_the_job(app, default, stored):
     def flow():
-        phase = current_task().restore("phase", Phase.LOAD)
-        current_task().checkpoint("phase", Enum("Phase", "LOAD SEND CHECK").CHECK)
+        phase = current_task().restore("phase", default)
+        current_task().checkpoint("phase", stored)
         current_task().sleep("nap", 1)
-        return phase is Phase.LOAD
+        return phase is default
 
-    with pytest.raises(mqlite.JobFailed, match=r"'phase' is Phase\.CHECK, which that enum no"):
+    with pytest.raises(mqlite.JobFailed, match=r"'phase' is \S+CHECK, which that enum no longer"):
         app.task(flow, name="flow", retries=0).enqueue().result()
 
 
