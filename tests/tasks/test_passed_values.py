@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
-from enum import Enum, Flag, StrEnum
+from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
 from itertools import count
 from math import inf, nan
 
@@ -117,6 +117,8 @@ Pair = Enum("Pair", {"UNSET": object(), "A": (1, "a"), "B": (2, "b")})
 Optional = Enum("Optional", {"NONE": None, "X": "x"})
 Rights, Word = Flag("Rights", "READ WRITE"), StrEnum("Word", "NEW")
 Phase, Sentinel = Enum("Phase", "LOAD SEND"), Enum("Sentinel", "MISSING EMPTY")
+Level, Mode = IntEnum("Level", "LOW HIGH"), IntFlag("Mode", "READ WRITE")
+Done = Flag("Done", {"NONE": 0, "PAID": 1, "SENT": 2, "BILLED": 4, "ALL": 7})
 
 
 class Lenient(Enum):
@@ -140,7 +142,11 @@ class Lenient(Enum):
         (Phase.LOAD, Enum("Phase", "LOAD FORMER_NAME").FORMER_NAME, Phase.SEND),
         (Phase.LOAD, Enum("FormerName", "LOAD SEND").SEND, Phase.SEND),
         (Phase.LOAD, Enum("Phase", "SEND LOAD").SEND, Phase.SEND),
-        (Word.NEW, StrEnum("Word", "NEW OLD").OLD, "old"),
+        (Word.NEW, Word.NEW, Word.NEW),
+        (Level.LOW, IntEnum("Level", "HIGH LOW").HIGH, Level.HIGH),
+        (Done.NONE, Flag("Done", {"PAID": 1, "SENT": 2, "ALL": 3}).ALL, Done.PAID | Done.SENT),
+        (Rights.READ, Flag("Rights", {"NONE": 0, "READ": 1}).NONE, Rights(0)),
+        (Mode.READ, Mode(9), Mode(9)),
         (Rights.READ, Rights(0), Rights(0)),
         (Rights.READ, Flag("Rights", "RUN READ WRITE")(6), Rights.READ | Rights.WRITE),
         (Rights.READ, Flag("Rights", "READ FORMER_NAME")(3), Rights.READ | Rights.WRITE),
@@ -157,6 +163,17 @@ def test_a_checkpoint_may_be_a_member_of_any_enum(app, default, stored, restored
 
     app.task(flow, name="flow").enqueue().result()
     assert seen == [default, restored]
+    assert type(seen[1]) is type(restored)
+
+
+def test_a_checkpoint_with_a_type_keeps_its_member_when_the_numbers_shift(app):
+    def flow():
+        phase = current_task().restore("phase", type=Phase)
+        current_task().checkpoint("phase", Enum("Phase", "SEND LOAD").SEND)
+        current_task().sleep("nap", 1)
+        return phase.name
+
+    assert app.task(flow, name="flow").enqueue().result() == "SEND"
 
 
 @pytest.mark.parametrize(
@@ -164,6 +181,8 @@ def test_a_checkpoint_may_be_a_member_of_any_enum(app, default, stored, restored
     [
         (Phase.LOAD, Enum("Phase", "LOAD SEND CHECK").CHECK),
         (Phase.LOAD, Enum("Phase", "LOAD CHECK SEND").CHECK),
+        (Word.NEW, StrEnum("Word", "NEW CHECK").CHECK),
+        (Level.LOW, IntEnum("Level", "LOW CHECK HIGH").CHECK),
         (Rights.READ, Flag("Rights", "READ CHECK WRITE").CHECK),
         (Rights.READ, Flag("Rights", "READ CHECK WRITE")(3)),
     ],
