@@ -87,6 +87,8 @@ def test_the_commands_run(name, tmp_path):
     variables = {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "PYTHONUNBUFFERED": "1",
+        # Otherwise an example's pytest deletes the folders of earlier runs, which can take minutes.
+        "PYTEST_DEBUG_TEMPROOT": str(tmp_path),
         "UVICORN_PORT": port,
     }
     with ExitStack() as stack:
