@@ -80,8 +80,9 @@ def test_example_programs_print_the_expected_output(name: str) -> None:
 
 
 @pytest.mark.parametrize("example", ["shop", "orders"])
-def test_an_examples_own_tests(example) -> None:
+def test_an_examples_own_tests(example, tmp_path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", example]
+    command += ["--basetemp", tmp_path]  # Otherwise it deletes the folders of earlier runs.
     ran = subprocess.run(command, cwd=EXAMPLES, capture_output=True, text=True, timeout=PATIENCE_S)
     assert ran.returncode == 0, ran.stdout
 
