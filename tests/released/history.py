@@ -22,8 +22,9 @@ COMMITS = {
     "0.11.0": "f61e55e6",
     "0.12.0": "4d9b6631",
     "0.13.0": "56a0ff3f",
+    "0.14.0": "024e7144",
 }
-PREVIOUS = "0.13.0"
+PREVIOUS = "0.14.0"
 PREVIOUS_FORMAT = "0.13.0"
 """The last release whose databases need a migration."""
 

@@ -356,7 +356,7 @@ def test_an_earlier_client_lists_a_worker_whose_subscriber_has_a_failure_handler
         running = patience.start(app.run, handle_signals=False)
         try:
             eventually(mq.list_workers)
-            environment = os.environ | {"PYTHONPATH": str(source_of(PREVIOUS))}
+            environment = os.environ | {"PYTHONPATH": str(source_of("0.13.0"))}
             command = [sys.executable, "-c", program, address]
             assert (
                 subprocess.check_output(command, env=environment, input=token, text=True) == "1\n"
