@@ -5,17 +5,22 @@ import asyncio
 import traceback
 from contextlib import suppress
 from functools import partial
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import mqlite
+from mqlite.engine.content import INSERT_PAYLOADS_PREFIX
 from mqlite.engine.jobs import cancel_call_enqueueing
-from mqlite.engine.messages import delivery_status
-from mqlite.engine.operations import Operation
+from mqlite.engine.messages import delivery_status, receive, send, settle, settle_batch
+from mqlite.engine.operations import Insert, Operation, Statement
 from mqlite.engine.schedules import runs
+from mqlite.engine.state import stored_values
+from mqlite.engine.statements import Sql
 from mqlite.stores.driver import Driver
+from support.databases import url  # noqa: F401
 from support.watching import watched
 
 PACKAGE = Path(mqlite.__file__).parent
@@ -192,7 +197,7 @@ def test_a_traceback_shows_the_engine(mq, monkeypatch):
 def test_an_interrupted_operation_leaves_no_fixed_time_behind(mq):
     def interrupt_before_the_cleanup(tx):
         inner = Operation("inner", lambda tx: vars(tx).copy())
-        vars(tx).update(tx.without_early_commit(inner, now=1))
+        vars(tx).update(inner.run_in(tx, now=1))
         raise mqlite.Canceled("interrupted")
 
     with pytest.raises(mqlite.Canceled):
@@ -236,3 +241,78 @@ def test_a_cancel_skips_a_subscription_that_is_deleted_meanwhile(mq, monkeypatch
     delete_before_its_lookup(monkeypatch, "a")
     statuses = mq.core.store.run(delivery_status.cancel_message("t", message.message_id, ""))
     assert [each.state == "canceled" for each in statuses] == [False, True]
+
+
+WRITE = Sql.write("UPDATE mqlite_queues SET paused = 1 WHERE name = ? RETURNING id")
+SILENT_WRITE = Sql.write("UPDATE mqlite_queues SET paused = 1 WHERE name = ?")
+READ = Sql.no_lock("SELECT id FROM mqlite_queues WHERE name = ?")
+PAYLOAD = Insert(INSERT_PAYLOADS_PREFIX, "(?, ?)", [(b"x", "")])
+FINAL_WRITES = {
+    "query": lambda tx: tx.query(WRITE, ("q",), final=True),
+    "without returning": lambda tx: tx.query(SILENT_WRITE, ("q",), final=True),
+    "do": lambda tx: tx.do(Statement(WRITE, ("q",)), final=True),
+    "query_all": lambda tx: tx.query_all([Statement(WRITE, ("q",))], final=True),
+    "write_many": lambda tx: tx.write_many(SILENT_WRITE, [("q",)], final=True),
+    "insert": lambda tx: tx.insert(PAYLOAD, final=True),
+}
+LATER_WRITES = [*FINAL_WRITES.values(), lambda tx: tx.count_changes(SILENT_WRITE, ("q",))]
+
+
+@pytest.fixture
+def on_store(url):  # noqa: F811
+    with mqlite.open(url, clock=mqlite.ManualClock()) as mq:
+        mq.create_queue("q")
+        yield mq
+
+
+def run_parts(mq, *parts):
+    return mq.core.store.run(Operation("outer", lambda tx: [part(tx) for part in parts]))
+
+
+def test_every_store_refuses_a_write_after_a_final_change(on_store):
+    for final, later in product(FINAL_WRITES.values(), LATER_WRITES):
+        with pytest.raises(RuntimeError, match="writes after its final statement"):
+            run_parts(on_store, final, later)
+
+
+def test_an_operation_may_continue_after_other_final_statements(on_store):
+    write = FINAL_WRITES["query"]
+    for first in (
+        lambda tx: tx.query(WRITE, ("missing",), final=True),
+        lambda tx: tx.query(READ, ("q",), final=True),
+        lambda tx: tx.write_many(SILENT_WRITE, [], final=True),
+        Operation("inner", write).run_in,
+    ):
+        assert run_parts(on_store, first, write)[1]
+    assert run_parts(on_store, write, lambda tx: tx.query(READ, ("q",)))[1]
+
+
+def test_an_inner_operation_cannot_allow_partial_commits_for_its_caller(on_store):
+    allow, write = Operation("inner", lambda tx: tx.allow_partial_commits()), FINAL_WRITES["query"]
+    assert all(run_parts(on_store, allow.finish_in, write, write)[1:])
+    with pytest.raises(RuntimeError, match="writes after its final statement"):
+        run_parts(on_store, allow.run_in, write, write)
+
+
+def test_an_inner_operation_never_commits(on_store):
+    def fail(tx):
+        raise mqlite.NotFound("after the inner operation")
+
+    mq = on_store
+    mq.send_batch("q", ["leased", "leased", "ready"])
+    first, second = [(m.seq_number, m.lock_token) for m in mq.receive("q", max_messages=2)]
+    before = mq.peek("q")
+    for inner in (
+        send.send("q", [mqlite.message("new")], max_bytes=None),
+        send.send("q", [mqlite.message("large" * 1000)], max_bytes=None),
+        receive.claim("q", 1),
+        settle.complete("q", *first),
+        settle_batch.complete_batch("q", [first, second]),
+        stored_values.set_value("key", b"x", 0, None, 100),
+    ):
+        # The flags of a send or claim let the store try it without a transaction.
+        outer = replace(inner, body=lambda tx, inner=inner: fail(inner.run_in(tx)), merge_spec=None)
+        with pytest.raises(mqlite.NotFound, match="after the inner"):
+            mq.core.store.run(outer)
+        assert mq.peek("q") == before, inner
+    assert mq.core.store.run(stored_values.get_values(["key"], {})) == []

@@ -11,6 +11,46 @@ from mqlite.broker.rest.contract import TABLE
 from mqlite.embedded.operator_log import LOGGED_FIELDS
 from mqlite.wire.contract import READ, RPCS
 
+NOT_LOGGED = {
+    # These can hold users' data.
+    "SignalJob": "value",
+    "RerunJob": "kwargs secret type_notes parameters unique",
+    "UpdateJob": "kwargs unset secret type_notes parameters",
+    "UpdateMessage": "body subject properties unset expected",
+    "Subscribe": "filter defaults since_ms since_ago_ms",
+    "SubscribeAsListener": "filter defaults since_ms since_ago_ms rights",
+    "DeclareSubscription": "expr config defaults since_ms since_ago_ms only_record on_failure",
+    "UpdateSchedule": "schedule version",
+    # These do not name the change's target.
+    "BulkStep": "callers",
+    "CreateQueue": "config defaults",
+    "UpdateQueue": "config",
+    "DeleteQueue": "temporary",
+    "Redrive": "target max older_than_ms rate_per_sec seq_numbers",
+    "Purge": "config max older_than_ms seq_numbers",
+    "Replay": "id",
+    "CancelReplay": "id",
+    "CreateSchedule": "predecessor_queue predecessor_name refuse_moved",
+    "RunSchedule": "force",
+    "StoreDeclarations": "declarations periodic_tasks",
+    "CreateKey": "expires_at_ms",
+}
+NEVER_LOGGED = {"call_id", "cursor", "dry_run", "generation"}
+
+
+def test_each_field_of_a_logged_request_is_logged_or_named_as_left_out():
+    for request, fields in LOGGED_FIELDS.items():
+        logged = {name.split(".")[0] for name in fields.split()}
+        left_out = {*request.__struct_fields__} - logged - NEVER_LOGGED
+        assert left_out == {*NOT_LOGGED.get(request.__name__, "").split()}, request
+
+
+def test_the_log_names_the_rights_of_a_key_with_two_lists(caplog):
+    caplog.set_level(logging.INFO, "mqlite.operator")
+    with mqlite.open(":memory:") as mq:
+        mq.create_key(mqlite.generate_key_id(), name="k", send_queues=["a"], listen_queues=["b"])
+    assert """ send_queues="['a']" listen_queues="['b']" """ in caplog.text
+
 
 def test_every_change_that_needs_manage_is_logged():
     changes = [rpc for rpc in RPCS if rpc.permission in ("manage", "keys") and rpc.safety != READ]
