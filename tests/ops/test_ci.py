@@ -22,11 +22,15 @@ ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 VERSIONS = re.findall(r"Python :: (3\.\d+)", str(PROJECT["project"]["classifiers"]))
 STAND_INS = {
-    "make": 'echo "make $*"; case "$*" in *" check" | *" test") exit 2; esac',
+    "make": """echo "make $*"; for last; do :; done
+        case " $EDITS " in *" $last "*) touch edited.py; esac
+        case " $STOPS " in *" $last "*) kill -INT $PPID; esac
+        case " $FAILS " in *" $last "*) exit 2; esac""",
     "python": '[ "$2" != venv ] || { mkdir -p "$3/bin" && cp "$0" "$3/bin"; }',
     "get_python.sh": 'echo "$PWD/tools/python"',
     "get_programs.sh": "",
 }
+COMMIT = "git add --all && git -c user.name=test -c user.email= commit --message=test"
 
 
 @pytest.mark.parametrize("python", VERSIONS)
@@ -79,26 +83,89 @@ def test_no_group_has_a_lower_upper_bound_than_users_have():
         assert upper_bounds <= for_users.get(each.name, upper_bounds), each
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize(
-    ("command", "last_stage", "lock"),
-    [(".ci/run", "smoke", "requirements-dev.lock"), (".ci/run full", "coverage", "")],
-)
-def test_a_run_goes_on_after_a_failure_and_reports_each_stage(tmp_path, command, last_stage, lock):
+@pytest.fixture
+def run_ci(tmp_path):
+    """Runs `.ci/run` in a checkout whose `make` only prints its arguments, and fails in some stages."""
     optional_program("flock")
-    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
-    for name in ("pyproject.toml", "requirements-dev.lock"):
-        shutil.copy(ROOT / name, tmp_path)
-    (tools := tmp_path / "tools").mkdir()
+    optional_program("git")
+    (tools := tmp_path / "clone" / "tools").mkdir(parents=True)
+    clone = tools.parent
+    shutil.copytree(ROOT / ".ci", clone / ".ci")
+    for name in ("pyproject.toml", "requirements-dev.lock", ".gitignore"):
+        shutil.copy(ROOT / name, clone)
     for name, script in STAND_INS.items():
         (tools / name).write_text(f"#!/bin/sh\n{script}\n")
         (tools / name).chmod(0o755)
     variables = {"PATH": f"{tools}:{os.environ['PATH']}", "MQLITE_CI_CACHE": f"{tmp_path}/cache"}
-    done = subprocess.run(
-        ["bash", *command.split()], cwd=tmp_path, env=variables, capture_output=True, text=True
-    )
+
+    def run(command, **more):
+        options = {"cwd": clone, "env": variables | more, "capture_output": True, "text": True}
+        return subprocess.run(command, shell=True, **options)
+
+    run(f"git init && {COMMIT}").check_returncode()
+    return run
+
+
+def stages(done, outcome):
+    return re.findall(rf"^stage (\w+) {outcome}", done.stdout, re.MULTILINE)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("command", "last_stage", "lock"),
+    [(".ci/run", "smoke", "requirements-dev.lock"), (".ci/run full", "django6", "")],
+)
+def test_a_run_goes_on_after_a_failure_and_reports_each_stage(run_ci, command, last_stage, lock):
+    done = run_ci(command, FAILS="check test")
     assert done.returncode == 1, done.stderr
-    assert re.findall(r"stage (\w+) FAILED after \d+ s", done.stdout) == ["check", "fast"]
-    assert re.search(rf"stage {last_stage} passed after \d+ s", done.stdout)
+    assert stages(done, "FAILED after") == ["check", "fast"]
+    assert stages(done, "passed after")[-1] == last_stage
     assert done.stdout.endswith(f"to repeat what failed: {command} check fast\n")
     assert {*re.findall(r" LOCK=(\S*)", done.stdout)} == {lock}
+
+
+@pytest.mark.costly
+def test_a_full_run_continues_where_it_has_stopped(run_ci):
+    stopped = run_ci(".ci/run full", FAILS="test", STOPS="SLOW=tests/console")
+    assert stopped.returncode == 130
+    continued = run_ci(".ci/run full")
+    assert continued.returncode == 0, continued.stderr
+    assert stages(continued, "passed in an earlier run") == stages(stopped, "passed after")[1:]
+    assert stages(continued, "passed after")[:3] == ["setup", "fast", "console"]
+    assert stages(run_ci(".ci/run full"), "passed after") == ["setup"]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("change", ["echo >> tools/make", "touch new.py", "rm tools/make.txt"])
+def test_a_full_run_starts_again_when_a_file_has_changed(run_ci, change):
+    run_ci(f"touch tools/make.txt && {COMMIT} && .ci/run full check").check_returncode()
+    assert stages(run_ci(f"{change} && .ci/run full"), "passed in") == []
+    assert stages(run_ci(f"{COMMIT} && .ci/run full"), "passed after") == ["setup"]
+
+
+@pytest.mark.costly
+def test_a_stage_does_not_count_if_a_file_changes_meanwhile(run_ci):
+    run_ci(".ci/run full fast", EDITS="test").check_returncode()
+    assert stages(run_ci("rm edited.py && .ci/run full"), "passed in") == []
+
+
+@pytest.mark.costly
+def test_a_named_stage_always_runs_and_its_last_outcome_counts(run_ci):
+    run_ci(".ci/run full").check_returncode()
+    assert stages(run_ci(".ci/run full fast", FAILS="test"), "FAILED") == ["fast"]
+    assert stages(run_ci(".ci/run full"), "passed after") == ["setup", "fast"]
+
+
+@pytest.mark.costly
+def test_the_run_for_landing_skips_nothing(run_ci):
+    assert stages(run_ci(".ci/run"), "passed after") == stages(run_ci(".ci/run"), "passed after")
+
+
+@pytest.mark.costly
+def test_the_slow_stages_have_every_folder_once(run_ci):
+    selections = re.findall(r"test-slow-parallel SLOW=(.*)", run_ci(".ci/run full").stdout)
+    *named, others = (each.split() for each in selections)
+    folders = [*chain(*named)]
+    assert others == [f"--ignore={each}" for each in dict.fromkeys(folders)]
+    assert len(folders) == len(others) > 5
+    assert all((ROOT / each).is_dir() for each in folders)

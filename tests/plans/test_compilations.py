@@ -1,6 +1,6 @@
 """SQLite compiles each statement once, whatever the values of its parameters.
 
-Only recent versions plan for those values, so `make test-newest-sample` runs this file too.
+Only recent versions plan for those values, so it matters that `make coverage` runs this file too.
 """
 
 import re
