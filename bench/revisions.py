@@ -66,9 +66,9 @@ def without_flushes(source: Path) -> dict[str, str]:
 
 
 @contextmanager
-def program(source: Path) -> Iterator[Turn]:
+def program(source: Path, code: str = PROGRAM) -> Iterator[Turn]:
     with subprocess.Popen(
-        [sys.executable, "-c", PROGRAM],
+        [sys.executable, "-c", code],
         env=os.environ | without_flushes(source),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

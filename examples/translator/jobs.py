@@ -96,7 +96,7 @@ def document(tenant: str, upload_id: str) -> None:
     try:
         texts = json.loads((UPLOADS / upload_id).read_bytes())
         calls = [page.job(tenant, task.id, n, text) for n, text in enumerate(texts, 1)]
-        task.gather("pages", calls)  # The whole text could exceed the 64 KiB of a result.
+        task.gather("pages", calls)  # The whole text could exceed the 1 MiB of a result.
     except FileNotFoundError:
         raise mqlite.Reject("the upload was removed") from None
     except (mqlite.InvalidArgument, mqlite.MessageTooLarge) as error:  # It can never fit.

@@ -13,7 +13,7 @@ from mqlite.wire.contract import READ, RPCS
 
 NOT_LOGGED = {
     # These can hold users' data.
-    "SignalJob": "value",
+    "SignalJob": "value type_notes",
     "RerunJob": "kwargs secret type_notes parameters unique",
     "UpdateJob": "kwargs unset secret type_notes parameters",
     "UpdateMessage": "body subject properties unset expected",

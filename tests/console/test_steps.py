@@ -70,6 +70,24 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     expect(tab.page.locator(".heading button")).to_have_text(["Send signal", "Cancel job"])
 
 
+def test_a_job_opens_with_the_largest_steps_and_result(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders", lock_duration="1h")
+    mq.enqueue("orders", id="order")
+    [message] = mq.receive("orders")
+    lease = {"queue": "orders", "seq_number": message.seq_number, "lock_token": message.lock_token}
+    for n in range(5):
+        rows = [f"first row of page {n}", *[{"line": 1, "text": "word"}] * 41_000]
+        mq.do(SaveCheckpoint(**lease, kind="step", name=f"page {n}", value=rows))
+    message.complete(result="the summary ".ljust(2**20 - 2, "x"))
+    tab.go("#/jobs/order")
+    tab.see("the summary")
+    bar(tab, "page 0").click()
+    tab.see("first row of page 0")
+    tab.click("Next steps")  # A response has at most three such steps.
+    bar(tab, "page 4").click()
+    tab.see("first row of page 4")
+
+
 @on_both_stores
 def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")

@@ -268,7 +268,7 @@ def test_invalid_arguments_are_named_and_change_no_job(mq: MQ) -> None:
         "concurrency must be": lambda: mqlite.limit("k"),
         "state must be one of": lambda: mq.list_jobs(state="done"),
         "progress must be": lambda: message.report_progress(50),
-        "the limit is 65536 bytes": lambda: message.complete(result="x" * 65535),
+        "the limit is 1048576 bytes": lambda: message.complete(result="x" * (2**20 - 1)),
         "result cannot be encoded": lambda: message.complete(result=object()),
         "result must be nested": lambda: message.complete(result=deep),
     }

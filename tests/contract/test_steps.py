@@ -236,7 +236,7 @@ def test_large_steps_are_read_in_pages(mq: MQ) -> None:
     assert 0 < len(mq.do(ListSteps(id=large.id)).steps) < 40
     assert [step.name for step in mq.list_steps(large)] == [*map(str, range(40))]
     with pytest.raises(mqlite.MessageTooLarge):
-        ask(mq, SaveCheckpoint, message, name="n", value="x" * 70_000)
+        ask(mq, SaveCheckpoint, message, name="n", value="x" * 2**20)
 
 
 def test_a_plain_message_has_no_steps(mq: MQ) -> None:
@@ -286,9 +286,9 @@ def test_a_worker_cannot_store_a_record_that_no_task_would(mq):
         with pytest.raises(mqlite.InvalidArgument, match=fields["kind"]):
             ask(mq, SaveCheckpoint, message, name="a", **fields)
     with pytest.raises(mqlite.MessageTooLarge, match="checkpoint 'a' is"):
-        ask(mq, SaveCheckpoint, message, name="a", value="x" * 70_000)
+        ask(mq, SaveCheckpoint, message, name="a", value="x" * 2**20)
     with pytest.raises(mqlite.MessageTooLarge, match="signal"):
-        mq.do(SignalJob("j", "a", "x" * 70_000))
+        mq.do(SignalJob("j", "a", "x" * 2**20))
     assert steps(mq, "j") == []
 
 

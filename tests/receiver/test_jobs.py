@@ -84,7 +84,7 @@ def test_a_declared_handler_is_enqueued_and_waited_for_by_its_types() -> None:
         assert [price.wait(mq, job) for job in jobs] == [Total(100), Total(200)]
 
 
-@pytest.mark.parametrize("answer", ["x" * 70_000, object()], ids=["large", "no JSON"])
+@pytest.mark.parametrize("answer", ["x" * 2**20, object()], ids=["large", "no JSON"])
 def test_a_result_that_cannot_be_kept_fails_the_job_without_another_attempt(answer: Any) -> None:
     with testing.open_memory() as mq:
         mq.create_queue("q")

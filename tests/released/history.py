@@ -25,7 +25,7 @@ COMMITS = {
     "0.14.0": "024e7144",
 }
 PREVIOUS = "0.14.0"
-PREVIOUS_FORMAT = "0.13.0"
+PREVIOUS_FORMAT = "0.14.0"
 """The last release whose databases need a migration."""
 
 

@@ -15,7 +15,13 @@ _KEPT = (
     *("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "*LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONHOME"),
     # The settings of the test run itself.
     *("CI", "PYTEST_*", "GUARD_REPORTS", "MQLITE_TEST_*", "MQLITE_RANDOM_SEEDS", "MQLITE_MODEL_*"),
-    *("MQLITE_CRASH_ROUNDS", "MQLITE_FLOWS*", "MQLITE_JOB_S*", "MQLITE_PROGRAMS"),
+    *(
+        "MQLITE_CRASH_ROUNDS",
+        "MQLITE_FLOWS*",
+        "MQLITE_JOB_S*",
+        "MQLITE_PROGRAMS",
+        "MQLITE_VALUES_SEED",
+    ),
 )
 
 

@@ -22,6 +22,14 @@ Schema = dict[str, Any]
 
 _RECORD_TYPES: Final = ("model-fields", "dataclass-args", "typed-dict")
 """The types of core schemas that have named fields. This module calls such a schema a *record*."""
+_CHANGING_KEYS: Final = (
+    "serialization",
+    "post_init",
+    "custom_init",
+    "strip_whitespace",
+    "to_lower",
+    "to_upper",
+)
 _NON_SCHEMA_KEYS: Final = ("default", "metadata", "serialization", "expected")
 """The keys of a schema that hold other data, which is not searched for nested schemas."""
 # Floats keep their original text (`msgspec.Raw`), so that a field of type Decimal loses no digits
@@ -48,6 +56,16 @@ def build_json_decoder(adapter: Any) -> Callable[[bytes], Any]:
         return validate(msgspec.json.encode(document), by_name=True)
 
     return decode
+
+
+def may_change_values(core_schema: Any) -> bool:
+    """Whether writing or validating a type can run the application's code, or tidy a text."""
+    return not isinstance(core_schema, dict) or any(  # A model may not be built yet.
+        schema["type"].startswith("function")
+        or any(schema.get(key) for key in _CHANGING_KEYS)
+        or any(schema.get("config", {}).get(f"str_{key}") for key in _CHANGING_KEYS)
+        for schema in _nested_schemas(core_schema)
+    )
 
 
 class _ModelField(NamedTuple):

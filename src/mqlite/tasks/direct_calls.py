@@ -21,14 +21,15 @@ T = TypeVar("T")
 
 
 def call_task_directly(
-    function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]
+    function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], version: int = 1
 ) -> T:
-    """Calls a task's function. Inside a running job, the function gets a context that stores
-    nothing."""
+    """Calls a task's function, with a context that has the task's `version` and stores nothing."""
     caller = current_task()
-    if caller.message is None:  # no job is running
+    if caller.message is None and caller.version == version:  # no job is running
         return function(*args, **kwargs)
-    context = _DirectCallContext(caller)
+    context = (
+        _DirectCallContext(caller, version) if caller.message else TaskContext(version=version)
+    )
     with _as_current_task(context):
         result = function(*args, **kwargs)
     if isinstance(result, CoroutineType):
@@ -55,9 +56,12 @@ class _DirectCallContext(TaskContext):
     """The context of a directly called task. It describes the caller's job, but steps, checkpoints,
     waits and cost reports behave as they do outside of a job."""
 
-    def __init__(self, caller: TaskContext) -> None:
-        # Share all of the caller's attributes; only the methods differ.
+    __slots__ = ("version",)
+
+    def __init__(self, caller: TaskContext, version: int) -> None:
+        # Share all of the caller's other attributes; only the methods differ.
         self.__dict__ = caller.__dict__
+        self.version = version
 
     def step(self, name: str, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         self._warn_of_unstored_step(name)

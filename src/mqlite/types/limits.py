@@ -27,6 +27,8 @@ MAX_PRIORITY: Final = 1000
 MAX_ERROR_BYTES: Final = 16 * 1024
 DEFAULT_MAX_MESSAGE_BYTES: Final = 1024 * 1024
 """The default limit on a message's body."""
+SIZE_SETTING: Final = "max_message_bytes, or a broker's MQLITE_MAX_MESSAGE_BYTES"
+"""How an error names the setting of that limit."""
 MAX_TEXT_BYTES: Final = 64 * 1024
 """The limit on each text field of a message, such as `subject`."""
 MAX_PROPERTIES: Final = 2_000

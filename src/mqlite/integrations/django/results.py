@@ -26,7 +26,7 @@ from mqlite.integrations.django.importing import import_task
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.tasks.context import current_task
 from mqlite.types.activity import JobAttempt
-from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, Job
+from mqlite.types.jobs import MIN_CONFIGURABLE_RESULT_BYTES, Job
 from mqlite.types.messages import MessageData
 from mqlite.types.stored_errors import had_no_attempts_left
 from mqlite.types.times import from_epoch_ms
@@ -66,7 +66,7 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
         that would make the record too large.
         """
         record = TaskRecord(self.call, return_value=self.return_value)
-        if len(msgspec.json.encode(record)) <= DEFAULT_MAX_RESULT_BYTES:
+        if len(msgspec.json.encode(record)) <= MIN_CONFIGURABLE_RESULT_BYTES:
             return record
         return TaskRecord(return_value=self.return_value)
 
