@@ -193,7 +193,7 @@ def test_a_long_migration_shows_that_it_is_working(earlier):
         reports = [process.stderr.readline() for _ in range(2)]
         _, rest = process.communicate("\n", timeout=PATIENCE_S)
     assert all(each.startswith("still upgrading") for each in reports)
-    assert (process.returncode, rest.count("was upgraded from migration 39")) == (0, 1)
+    assert (process.returncode, rest.count("was upgraded from migration 40")) == (0, 1)
 
 
 @on("postgres")
