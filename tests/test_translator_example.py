@@ -110,7 +110,8 @@ def test_a_429_without_seconds_is_snoozed(site, api, header):
 
 
 def test_a_translation_that_cannot_be_stored_is_not_paid_again(site, api):
-    assert "the limit is 65536" in site.outcome(site.post("/acme/documents", ["x" * 70_000]))
+    api.responses.append(OK + b"\r\n" + b"x" * 2**20)
+    assert "the limit is 1048576" in site.outcome(site.post("/acme/documents", ["one"]))
     assert len(api.calls) == 1
 
 

@@ -99,7 +99,7 @@ def give_up() -> None:
 
 @base.task
 def misbehave(how: str) -> Any:
-    return {"object": object, "large": lambda: "x" * 70_000, "exit": sys.exit}[how]()
+    return {"object": object, "large": lambda: "x" * 2**20, "exit": sys.exit}[how]()
 
 
 @base.task(takes_context=True)

@@ -98,7 +98,7 @@ def interrupt():
 app.task(name="hang", timeout="300ms")(lambda: time.sleep(600))
 app.task(name="crash")(lambda: os._exit(3))
 app.task(name="exit")(lambda: sys.exit(3))
-app.task(name="large")(lambda: "x" * 70_000)
+app.task(name="large")(lambda: "x" * 2**20)
 app.task(name="snooze", queue="other")(lambda: mqlite.Snooze(0))
 app.task(name="retry", queue="other", retries=5)(lambda: mqlite.Retry("1ms"))
 app.task(name="error", queue="other", retries=5, backoff="1ms")(lambda: 1 / 0)
