@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,10 @@ import pytest
 
 import mqlite
 from contract.ways import World
+from mqlite.receiver.dispatcher.inflight import InFlight
+from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS
+from mqlite.receiver.outcomes import Release
 from receiver.driving import Driven, Gate
 from support.patience import eventually
 
@@ -107,3 +112,61 @@ def test_a_message_that_kills_its_process_takes_no_others_with_it(tmp_path: Path
     with mqlite.open(path) as mq:
         assert [message.text for message in mq.peek("q", max_messages=10)] == ["fatal"]
         assert mq.stats("q").dead_lettered == 1
+
+
+@pytest.mark.parametrize("way", ["sync"])
+@pytest.mark.parametrize("handler_ms", [0, 20])
+def test_slow_claims_do_not_shrink_the_next_ones(world: World, monkeypatch, handler_ms) -> None:
+    sizes, seen, assign = [], [], InFlight.assign_slots
+
+    def assign_after_delay(inflight, reservation, batches):
+        if batches:
+            sizes.append(len(batches))
+            if not reservation.lane.slots_in_use > reservation.slots:  # The handler is idle.
+                world.clock.advance(60)
+            for batch in batches:
+                batch.claimed_at = world.clock.elapsed()
+        assign(inflight, reservation, batches)
+
+    async def handle(message: Any) -> None:
+        world.clock.advance(handler_ms)
+        seen.append(message.text)
+
+    monkeypatch.setattr(InFlight, "assign_slots", assign_after_delay)
+    world.mq.create_queue("q")
+    world.mq.send_batch("q", ["work"] * 200)
+    driven = Driven(world, handle)
+    eventually(lambda: len(seen) == 200)
+    driven.stop()
+    assert len(sizes) <= (100 if handler_ms else 30)
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_no_claim_overtakes_released_messages(world: World, monkeypatch) -> None:
+    gate, seen, may_release = Gate(), list[str](), threading.Event()
+    schedule = Settler.schedule_settlement
+    delayed: list[Any] = []
+
+    def delay_releases(settler, claims):
+        if claims and isinstance(claims[0].outcome, Release) and not may_release.is_set():
+            delayed.append(partial(schedule, settler, claims))
+        else:
+            schedule(settler, claims)
+
+    monkeypatch.setattr(Settler, "schedule_settlement", delay_releases)
+    world.mq.create_queue("q")
+    texts = [str(number) for number in range(4 * QUICK)]
+    world.mq.send_batch("q", texts)
+    driven = Driven(world, slow_after(QUICK, gate, seen))
+    gate.until_waiting()
+    eventually(lambda: world.mq.stats("q").locked > 1 and driven.counts.completed == QUICK)
+    world.clock.advance(PREFETCH_WAIT_MS)
+    eventually(lambda: delayed)
+    gate.open()
+    eventually(lambda: driven.counts.completed > QUICK)
+    may_release.set()
+    for release in delayed:
+        release()
+    eventually(lambda: len(seen) == len(texts))
+    driven.stop()
+    assert seen == texts

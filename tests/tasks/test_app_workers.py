@@ -108,3 +108,23 @@ def test_declarations_stay_while_a_live_worker_has_them(release):
     declaring.terminate()
     eventually(lambda: not app.mq.list_schedules())
     eventually(lambda: not app.mq.get_values([FailureHandler.key_of("report")]))
+
+
+@pytest.mark.parametrize("has_task", [False, True])
+@pytest.mark.parametrize("options", [{}, {"prefetch": 50}])
+def test_a_subscriber_prefetches_only_on_request(has_task, options):
+    with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
+        app, held = mqlite.App(mq), []
+        if has_task:
+            app.task(lambda: None, name="unused")
+
+        @app.subscriber("orders", "billing", **options)
+        def bill(order: int) -> None:
+            held.append(len([m for m in mq.peek("billing", state="locked") if m.json() > order]))
+
+        app.prepare()
+        mq.publish_batch("orders", [str(number) for number in range(100)])
+        with app.background():
+            eventually(lambda: len(held) == 100)
+    assert (max(held) > 1) == bool(options)
+    assert options or max(held) == 0

@@ -20,6 +20,8 @@ SAMPLE_PERIOD_S: Final = 0.05
 _MIN_BUSY_SETTLEMENTS: Final = 10
 """A channel counts as busy only if it settles at least this many messages per sample period."""
 _MAX_CLAIM_AHEAD: Final = 128
+_MAX_CLAIM_S: Final = 0.2
+"""A longer claim has probably waited for messages."""
 
 
 class PrefetchWindow:
@@ -34,6 +36,7 @@ class PrefetchWindow:
         """The messages that Celery has been given and has not settled, by delivery tag."""
         self.settled_count = 0
         """How many messages the channel has settled in total."""
+        self.last_settled_at = monotonic()
         self.claim_ahead_count = 0
         """How many messages the fetcher may claim beyond `limit`. It is 0 unless the channel is
         busy; see `update_claim_ahead`."""
@@ -92,6 +95,13 @@ class PrefetchWindow:
         self.claim_ahead_count = min(settled_per_period, _MAX_CLAIM_AHEAD) if is_busy else 0
         self._sample_started_at = now
         self._settled_before_sample = self.settled_count
+
+    def discount_wait_for_claim(self, claim_began_at: float) -> None:
+        """Call this when a claim has found a backlog. If the window has run empty meanwhile, that
+        time is no slowness of the tasks. A distant worker would otherwise never claim ahead."""
+        if not (self.undelivered or self.unsettled):
+            empty_since = max(claim_began_at, self.last_settled_at)
+            self._sample_started_at += min(monotonic() - empty_since, _MAX_CLAIM_S)
 
     def read_capacity_and_request_wakeup(self) -> int:
         """Returns `free_capacity` to the fetcher, which may then wait for more.

@@ -48,6 +48,10 @@ class CatalogView:
         self._written_version: int | None = None
         self._can_restart = can_restart
 
+    def use(self, checked: SharedNameCache) -> None:
+        """Switches to a cache that the caller knows to be current."""
+        self._cache = checked.latest
+
     def get_by_name(self, name: str) -> Queue | Topic | None:
         return self._cache.get_by_name(name)
 

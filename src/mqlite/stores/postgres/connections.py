@@ -31,7 +31,7 @@ from mqlite.stores.postgres.failures import is_connection_limit
 from mqlite.stores.postgres.location import (
     PostgresLocation,
 )
-from mqlite.stores.postgres.silence import WatchedConnection, is_direct_connection
+from mqlite.stores.postgres.silence import WatchedConnection
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.orm import strip_tracing_proxies
 
@@ -188,7 +188,7 @@ def probe_prepared_statements(connection: Connection) -> bool:
     own. So we prepare a test statement. If the server does not know it by our name, the pooler has
     renamed it, and prepared statements work.
     """
-    if is_direct_connection(connection):
+    if connection.is_jit_off:  # Only a direct connection has that setting.
         return True
     name = f"mqlite_{secrets.token_hex(8)}"
     with connection.transaction():

@@ -30,6 +30,7 @@ STATEMENTS: Final = frozenset(
         settle_batch.DELETE_SIMPLE_MESSAGES,
         plain_jobs.COMPLETE,
         completions.COMPLETE,
+        completions.COMPLETE_JOBS,
         completions.PROMOTE,
         completions.PROMOTE_OR_LEASE,
     )

@@ -78,6 +78,11 @@ class ConnectionPool:
     def in_use_count(self) -> int:
         return self.size - self._permits.qsize()
 
+    def add(self, connection: Connection) -> None:
+        """Takes over an idle connection that the pool has not opened."""
+        connection.add_notify_handler(_ignore_notification)
+        self._idle.append((monotonic(), connection))
+
     def getconn(self, timeout: float) -> Connection:
         """Checks out a connection, which the caller must return with `putconn`. Raises Unavailable
         if no connection becomes free in time, and psycopg's OperationalError if connecting

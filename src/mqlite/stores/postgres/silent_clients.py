@@ -18,7 +18,8 @@ from typing import Final
 
 from psycopg.errors import InsufficientPrivilege
 
-from mqlite.stores.postgres import jit
+from mqlite.stores.postgres import jit, settings
+from mqlite.stores.postgres.clock import TIME_NS_SQL
 from mqlite.stores.postgres.connections import Connection
 
 LIMIT_S = 15.0
@@ -43,6 +44,10 @@ _CONFIGURE_SESSION: Final = f"""
                    nullif(current_setting('tcp_user_timeout')::int, 0) AS timeout) AS stricter
      WHERE pg_backend_pid() = $1
 """
+_CONFIGURE_AND_INSPECT: Final = f"""
+    WITH configured AS MATERIALIZED ({_CONFIGURE_SESSION})
+    SELECT EXISTS (SELECT FROM configured), {settings.UNSUPPORTED_SETTING_SQL}, {TIME_NS_SQL}
+"""
 LIFT_TCP_LIMITS: Final = "; ".join(
     f"SET LOCAL tcp_{name} TO DEFAULT"
     for name in ("keepalives_idle", "keepalives_interval", "keepalives_count", "user_timeout")
@@ -65,11 +70,14 @@ def shortest_limit_s() -> float:
     return LIMIT_S - _check_interval_s()
 
 
-def configure_session(connection: Connection) -> None:
+def configure_session(connection: Connection) -> tuple[str | None, int]:
     """If the connection is direct, makes the server close it once this machine stops acknowledging its
-    packets. The same statement turns off JIT compilation, to save a round trip."""
+    packets. To save round trips, the same statement turns off JIT compilation, and returns any
+    unsupported setting and the server's time."""
     parameters = connection.info.backend_pid, max(int(LIMIT_S / 3), 1)
-    connection.is_jit_off = bool(connection.execute(_CONFIGURE_SESSION, parameters).fetchall())
+    [row] = connection.execute(_CONFIGURE_AND_INSPECT, parameters).fetchall()
+    connection.is_jit_off, unsupported_setting, time_ns = row
+    return unsupported_setting, time_ns
 
 
 def limit_idle_time_sql(*, is_client_slow: bool = False) -> str:

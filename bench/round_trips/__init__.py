@@ -1,0 +1,1 @@
+"""How many round trips ordinary operations need when the database is distant."""
