@@ -167,3 +167,14 @@ def test_a_body_of_json_is_replaced_only_by_json(cli, ok, tmp_path, text):
     file.write_text("[2]\n", encoding="utf-16")
     ok(*command)
     assert "[2]" in ok("peek", "other")
+
+
+@pytest.mark.parametrize("first", ["1", "2"])
+def test_a_listing_is_no_body_but_body_of_prints_one(cli, ok, tmp_path, first):
+    body = ok("peek", "q", "--body-of", "2")
+    (file := tmp_path / "body").write_text(ok("peek", "q", "--from", first, "--output", "json"))
+    assert "--body-of 2" in cli("update-message", "q", "--seq", "2", "--file", str(file)).err
+    assert ok("peek", "q", "--body-of", "2") == body
+    ok("update-message", "q", "--seq", "2", "--body", '{"seq_number": 2}')
+    assert ok("peek", "q", "--body-of", "2") == '{"seq_number": 2}'
+    assert "has no message 9" in cli("peek", "q", "--body-of", "9").err

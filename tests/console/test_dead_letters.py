@@ -100,3 +100,17 @@ def test_a_purge_keeps_messages_that_become_old_enough_later(tab, site, mq):
     tab.answer("Purge 25")
     tab.see("24 of 25 purged")
     assert [each.seq_number for each in mq.peek("q")] == young
+
+
+def test_a_redrive_shows_the_jobs_that_it_leaves_out(tab, mq):
+    mq.create_queue("q")
+    original = mq.enqueue("q", subject="pay")
+    mq.receive("q")[0].reject("Down")
+    mq.rerun_job(original)
+    mq.receive("q")[0].reject("Down")
+    tab.go("#/queues/q?state=dead_lettered")
+    tab.click("Redrive all")
+    tab.answer("Continue")
+    tab.see("1 will be left out")
+    tab.answer("Redrive 1")
+    tab.see("1 of 2 redriven, 1 left out because a rerun has replaced the job")

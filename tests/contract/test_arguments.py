@@ -143,6 +143,8 @@ REFUSED: dict[str, list[tuple[str, Call]]] = {
         ("number", lambda mq: mq.send("q", 7)),
         ("none", lambda mq: mq.send("q", None)),
         ("surrogate", lambda mq: mq.send("q", LONE_SURROGATE)),
+        ("surrogate", lambda mq: mq.send(LONE_SURROGATE, "x")),
+        ("surrogate", lambda mq: mq.publish(LONE_SURROGATE, "x")),
         ("number in a batch", lambda mq: mq.send_batch("q", [b"", 7])),
         ("number in a message", lambda mq: mq.send_batch("q", [OutMessage(body=7)])),
         ("and json", lambda mq: mq.send("q", b"x", json=1)),

@@ -148,3 +148,15 @@ def test_kept_failure_groups_show_each_change_immediately(world, monkeypatch):
     mq.receive("q")[0].abandon(error="Fourth")
     assert groups() == {"First": (1, 0), "Second": (1, 0), "Fourth": (0, 1)}
     assert mq.failure_groups() == mq.failure_groups(fresh=True)
+
+
+def test_the_lag_counts_from_when_a_message_became_due(world):
+    mq = world.mq
+    mq.create_queue("q")
+    mq.send("q", "reminder", delay="1d")
+    world.clock.advance(86_400_000)
+    assert mq.receive("q")
+    world.clock.advance(2_000)
+    [stats] = mq.list_stats()
+    assert (stats.oldest_message_age_ms, stats.lag_ms) == (86_402_000, 2_000)
+    assert stats.longest_wait_ms == 2_000

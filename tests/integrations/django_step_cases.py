@@ -58,6 +58,18 @@ def save_without_on():
         mqlite.current_task().step("save", save, "row")
 
 
+@base.task
+@task_options(retries=3, backoff=0)
+def import_rows(rollback):
+    task = mqlite.current_task()
+    for number in range(task.restore("next", 0), 3):
+        with transaction.atomic():
+            Group.objects.create(name=str(number))
+            task.checkpoint("next", number + 1)
+            call(f"inside {number}", failures=rollback and number == 1)
+        call(f"after {number}", failures=number == 1)
+
+
 def run(how, rollback):
     calls.clear()
     result = order.enqueue(how, rollback)
@@ -91,6 +103,17 @@ class Committing(TransactionTestCase):
     @unittest.skipIf(connection.vendor == "sqlite", "the step is part of the transaction")
     def test_a_step_that_only_reads_is_skipped(self):
         assert (run("read", "block").state, calls.count("save")) == ("completed", 1)
+
+    @unittest.skipIf(connection.vendor == "sqlite", "the block holds the only write lock")
+    def test_a_checkpoint_counts_only_after_its_block_has_committed(self):
+        for rollback in False, True:
+            calls.clear()
+            result = import_rows.enqueue(rollback)
+            call_command("mqlite_worker", until_empty=True, log_level="error")
+            job = get_job(import_rows, result.id).status()
+            assert job.error.startswith("StepNotCommitted") == rollback, job
+            assert Group.objects.count() == (1 if rollback else 3)
+            Group.objects.all().delete()
 
 
 class RollingBack(TestCase):

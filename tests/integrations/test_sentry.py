@@ -223,3 +223,26 @@ def test_a_failed_job_is_one_event_without_its_secret(
         logger.removeHandler(handler)
     [event] = map(json.dumps, sentry.events)
     assert ("key=**********" in event, token in event) == (True, False)
+
+
+@pytest.mark.parametrize("has_integration", [False, True])
+def test_no_variable_or_log_argument_shows_a_secret(sentry: Sentry, has_integration: bool) -> None:
+    sentry.init(*[MqliteIntegration()] * has_integration)
+    logger, handler = logging.getLogger("mqlite"), EventHandler(logging.WARNING)
+    app, token = mqlite.App(), secrets.token_hex(8)
+
+    @app.task(name="sync", retries=1)
+    def sync(token: SecretStr) -> None:
+        headers = {"key": token.get_secret_value()}
+        if has_integration:
+            logger.warning("calling with %s", ValueError(headers))
+        raise ConnectionError(f"refused {len(headers)} header")
+
+    logger.addHandler(handler)
+    try:
+        with testing.open_app(app), pytest.raises(mqlite.JobFailed):
+            sync.enqueue(SecretStr(token)).result()
+    finally:
+        logger.removeHandler(handler)
+    events = json.dumps(sentry.events)
+    assert ("refused 1 header" in events, token in events) == (True, False)

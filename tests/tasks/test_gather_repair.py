@@ -125,3 +125,13 @@ def test_a_retry_lists_no_canceled_child_that_the_parent_can_do_without(app):
     retried = job.retry()
     assert (retried.restored, retried.still_canceled) == (["next"], [])
     job.result()
+
+
+def test_the_result_of_a_canceled_chain_has_the_failure_as_its_cause(stored_app):
+    first = stored_app.task(lambda: 1 / 0, name="first", retries=0)
+    last = stored_app.task(lambda: None, name="last")
+    before = first.enqueue()
+    with pytest.raises(mqlite.JobFailed) as raised:
+        last.using(after=before).enqueue().result()
+    assert raised.value.__cause__.job.id == before.id
+    assert "ZeroDivisionError" in str(raised.value.__cause__)

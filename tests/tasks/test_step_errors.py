@@ -454,3 +454,13 @@ def test_the_timeout_of_an_escalation_is_not_called_final(app, calls):
     job.signal("override", 5)
     job.retry()
     assert job.result() == 5
+
+
+def test_a_wait_inside_a_step_is_not_retried(app, calls):
+    def ask():
+        calls.call("mail")
+        current_task().sleep("nap", 1)
+
+    with pytest.raises(mqlite.JobFailed, match="is nested in step"):
+        app.task(lambda: current_task().step("ask", ask), name="flow").enqueue().result()
+    assert calls == ["mail"]

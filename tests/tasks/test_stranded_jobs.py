@@ -105,7 +105,8 @@ def test_a_search_shares_its_limit_and_says_that_more_remain(app, monkeypatch):
     for delay, name in (None, "old"), ("1h", "older"):
         for _ in range(40):
             app.mq.enqueue("default", json={"kwargs": {name: 1}}, subject="task", delay=delay)
-    *found, remainder = app._connection.run(app._build_workers().describe_stranded_jobs())
+    search = app._build_workers().describe_stranded_jobs(owns_tasks=True)
+    found, [remainder] = app._connection.run(search)
     assert [12 <= int(each.split()[4]) <= 18 for each in found] == [True, True]
     assert remainder.startswith("only the oldest 30 ")
 
@@ -138,3 +139,24 @@ def test_the_callers_own_signature_decides(stored_app):
     )
     with pytest.raises(mqlite.InvalidArgument, match="no parameter 'user'"):
         stored_app.mq.update_job(job, kwargs={"user": 8})
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("code", "finding"),
+    [
+        ("@app.task(queue='mail')\ndef remind(user: int): ...", ""),
+        ("@app.task\ndef remind(user: int): ...", "1 job of task 'tasks.remind' in queue 'mail'"),
+        ("@app.task(queue='mail')\ndef remind(user: Literal[1]): ...", "schedule 'weekly'"),
+    ],
+)
+def test_the_check_finds_a_moved_task_and_a_schedule(tmp_path, code, finding):
+    old = release("@app.task(queue='mail')\ndef remind(user: int): ...")
+    with mqlite.open(tmp_path / "q.db") as mq, testing.open_app(old, mq):
+        old.tasks["tasks.remind"].using(delay="7d").enqueue(1)
+        mq.create_schedule("weekly", cron="@weekly", job=old.tasks["tasks.remind"].job(2))
+    header = "from typing import Literal\nimport mqlite\napp = mqlite.App('q.db')\n"
+    (tmp_path / "tasks.py").write_text(header + code)
+    command = [sys.executable, "-B", "-m", "mqlite", "status", "--app", "tasks:app", "--check"]
+    ran = subprocess.run(command, cwd=tmp_path, text=True, capture_output=True)
+    assert (ran.returncode, finding in ran.stderr) == (bool(finding), True), ran.stderr

@@ -118,3 +118,48 @@ def test_a_later_warning_does_not_hide_an_earlier_one(app):
     job = enqueue(app, flow)
     job.result()
     assert all(name in job.status().warning for name in ("'invoice'", "'forgotten'"))
+
+
+def prepare(name):
+    return current_task().astep(name, int)
+
+
+async def as_statement():
+    prepare("mail")
+
+
+async def as_condition():
+    if prepare("mail"):
+        return 1
+
+
+async def as_negation():
+    return not prepare("mail")
+
+
+async def as_result():
+    async def helper():
+        return prepare("mail")
+
+    await helper()
+
+
+async def as_argument():
+    async def if_needed(call): ...
+
+    await if_needed(prepare("mail"))
+
+
+async def as_variable():
+    _unused = prepare("mail")
+
+
+@pytest.mark.parametrize(
+    ("flow", "fails"),
+    [
+        *((each, True) for each in (as_statement, as_condition, as_negation, as_result)),
+        *((each, False) for each in (as_argument, as_variable)),
+    ],
+)
+def test_only_a_step_that_is_evidently_discarded_fails_its_job(app, flow, fails):
+    assert_reported(enqueue(app, flow), fails, "astep('mail')")

@@ -1,6 +1,8 @@
 """A process with nothing to do leaves the server alone, so that a serverless database can suspend."""
 
 import asyncio
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 
@@ -8,6 +10,7 @@ import mqlite
 from mqlite.stores.postgres import store
 from support import postgres
 from support.patience import PATIENCE_S, eventually, start
+from support.relay import Relay
 
 pytestmark = pytest.mark.slow
 
@@ -84,3 +87,47 @@ def test_so_does_an_async_receive(url):
             return [each.text for each in await mq.receive("q")]
 
     assert asyncio.run(receive()) == ["x"]
+
+
+def test_a_buffered_publish_after_idleness_survives_an_outage(url):
+    with Relay(url) as relay, mqlite.open(f"{relay.url}&application_name=idle_sender") as mq:
+        mq.subscribe("visits", "statistics")
+        mq.publish("visits", "first", wait=False)
+        wait_until_disconnected(url)
+        relay.refuses_new = True
+        mq.publish("visits", "second", wait=False)
+        relay.refuses_new = False
+        eventually(lambda: len(postgres.rows(url, "SELECT seq FROM mqlite_messages")) == 2)
+
+
+def test_a_buffered_publish_after_idleness_finds_a_recreated_topic(url, mq):
+    mq.subscribe("visits", "old")
+    mq.publish("visits", "first")
+    wait_until_disconnected(url)
+    with mqlite.open(url) as other:
+        other.delete_topic("visits", discard_messages=True)
+        other.subscribe("visits", "new")
+    mq.publish("visits", "second", wait=False)
+    eventually(lambda: [each.text for each in mq.peek("new")] == ["second"])
+
+
+def test_a_broker_is_not_ready_after_a_newer_release_has_migrated(url, mq):
+    def status(path):
+        try:
+            with urlopen(address + path) as response:
+                return response.status
+        except HTTPError as error:
+            with error:
+                return error.code
+
+    with mq.serving("127.0.0.1:0", tokens=["a-token-for-this-test"]) as address:
+        assert status("/readyz") == 200
+        [(column,)] = postgres.rows(
+            url,
+            "SELECT attname FROM pg_attribute WHERE attrelid = 'mqlite_catalog'::regclass AND attname ~ 'version'",
+        )
+        postgres.rows(url, f"ALTER TABLE mqlite_catalog RENAME {column} TO newer")
+        eventually(lambda: status("/readyz") == 503)
+        assert status("/livez") == 200
+        postgres.rows(url, f"ALTER TABLE mqlite_catalog RENAME newer TO {column}")
+        eventually(lambda: status("/readyz") == 200)

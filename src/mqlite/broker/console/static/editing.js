@@ -2,6 +2,7 @@
 
 import { call, request } from "./api.js";
 import { bodyOf, textOf } from "./body.js";
+import { UNWANTED } from "./deadletters.js";
 import { dialog } from "./dialog.js";
 import { form, formError, readJson } from "./form.js";
 import { refresh } from "./page.js";
@@ -33,8 +34,9 @@ function changesOf(message, { body, subject, properties }) {
 async function redriveSaved(queue, number) {
   const warn = (why) => void notify(`Message ${number} is saved, but ${why}`, "warn");
   try {
-    const { moved, filtered_out, filter_errors } = await call(request("AdminService/Redrive", { queue, seq_numbers: [number] }));
+    const { moved, filtered_out, filter_errors, left_out } = await call(request("AdminService/Redrive", { queue, seq_numbers: [number] }));
     if (moved) return `Message ${number} is saved and redriven`;
+    if (left_out) return warn(`was left out, ${UNWANTED}`);
     if (filtered_out || filter_errors) return warn(`stays a dead letter, because the filter ${filtered_out ? "rejects it" : "still fails"}`);
     return warn("was not redriven: it is no longer a dead letter, or the filter has kept it before");
   } catch (problem) {

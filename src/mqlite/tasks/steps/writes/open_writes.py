@@ -18,8 +18,11 @@ _WRITES: Final = _CHANGES_ROWS | {"REPLACE", "TRUNCATE", "CALL", "CREATE", "ALTE
 class OpenWrites:
     """One step's writes in one transaction."""
 
-    is_committed = False
     on_commit: Callable[[], None] | None = None
+
+    @property
+    def is_committed(self) -> bool:
+        raise NotImplementedError
 
     def holder(self) -> object:
         """Identifies the innermost open transaction or savepoint that has the writes. Returns None
