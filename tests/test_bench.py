@@ -103,3 +103,17 @@ def test_the_benchmark_of_channels_loses_nothing_in_a_restart():
     output = subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True)
     assert "that reach both | 200 |" in output
     assert "that were closed | 0 |" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "row"),
+    [
+        ("bench.round_trips --delay 1 -- PostgreSQL", "| A gather of 100 |"),
+        ("bench.mixed --rounds 1 --scale 0.02 --stores file -- app", "| app, file | all at once |"),
+    ],
+)
+def test_a_benchmark_prints_its_table(arguments, row):
+    pytest.importorskip("psutil")
+    command = [sys.executable, "-m", *arguments.split()]
+    assert row in subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True)

@@ -21,7 +21,7 @@ from released.surface import DOCUMENTED
 ROOT = Path(__file__).parents[1]
 HELPERS = {
     *("find_schedule", "add_similar_names", "finish_replay", "create_if_missing"),
-    *("store_together", "send_discardable"),
+    *("store_together", "send_discardable", "get_cause"),
 }
 OPERATIONS = {
     name: ask

@@ -19,6 +19,9 @@ def make_app(url: str) -> mqlite.App:
     plain = app.task(name="plain")(mark)
     app.task(name="unique", unique=True)(mark)
     app.task(name="limited", limit=4)(mark)
+    app.task(name="also limited", limit=4)(
+        mark
+    )  # The client's jobs must not hold the drain's slots.
 
     @app.task(name="steps")
     def steps() -> None:
@@ -80,7 +83,7 @@ def measure_client(run: Run, app: mqlite.App) -> None:
     run.call(rows.OPEN, lambda _: plain.enqueue(""), times=1)
     run.call(rows.ENQUEUE, lambda _: plain.enqueue(""))
     run.call(rows.UNIQUE, lambda number: app.tasks["unique"].enqueue("", number))
-    run.call("With a limit", lambda _: app.tasks["limited"].enqueue(""))
+    run.call("With a limit", lambda _: app.tasks["also limited"].enqueue(""))
     run.call("With a group", lambda _: plain.using(group_id="one").enqueue(""))
     if run.is_postgres:
         import psycopg

@@ -155,7 +155,7 @@ def test_the_lag_counts_from_when_a_message_became_due(world):
     mq.create_queue("q")
     mq.send("q", "reminder", delay="1d")
     world.clock.advance(86_400_000)
-    assert mq.receive("q")
+    world.maintain()
     world.clock.advance(2_000)
     [stats] = mq.list_stats()
     assert (stats.oldest_message_age_ms, stats.lag_ms) == (86_402_000, 2_000)

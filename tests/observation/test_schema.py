@@ -93,7 +93,14 @@ def _paths(part: Any, *path: str | int) -> Iterator[tuple[str | int, ...]]:
         yield from _paths(part[0], *path, 0)
 
 
-OPTIONAL = {"diagnostics", "last_error", "sqlite_code", "http_status", "server_time_ms"}
+OPTIONAL = {
+    "diagnostics",
+    "last_error",
+    "sqlite_code",
+    "http_status",
+    "server_time_ms",
+    "lag_seconds",
+}
 FIELDS = [path for path in _paths(json.loads(GOLDEN.read_bytes())) if path[-1] not in OPTIONAL]
 
 

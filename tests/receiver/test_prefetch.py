@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import threading
+import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -123,13 +125,13 @@ def test_slow_claims_do_not_shrink_the_next_ones(world: World, monkeypatch, hand
         if batches:
             sizes.append(len(batches))
             if not reservation.lane.slots_in_use > reservation.slots:  # The handler is idle.
-                world.clock.advance(60)
+                world.clock.advance_while_busy(60)
             for batch in batches:
                 batch.claimed_at = world.clock.elapsed()
         assign(inflight, reservation, batches)
 
     async def handle(message: Any) -> None:
-        world.clock.advance(handler_ms)
+        world.clock.advance_while_busy(handler_ms)
         seen.append(message.text)
 
     monkeypatch.setattr(InFlight, "assign_slots", assign_after_delay)
@@ -170,3 +172,36 @@ def test_no_claim_overtakes_released_messages(world: World, monkeypatch) -> None
     eventually(lambda: len(seen) == len(texts))
     driven.stop()
     assert seen == texts
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_a_groups_next_job_is_requested_only_after_the_settlement(
+    world: World, monkeypatch
+) -> None:
+    early, seen, inflights, reserve = [], [], [], InFlight.reserve_slots
+    schedule = Settler.schedule_settlement
+
+    def note_request(inflight):
+        inflights.append(inflight)
+        if reservation := reserve(inflight):
+            early.append(bool(reservation.lane.unsettled_count))
+        return reservation
+
+    monkeypatch.setattr(InFlight, "reserve_slots", note_request)
+    monkeypatch.setattr(
+        Settler, "schedule_settlement", lambda *call: time.sleep(0.005) or schedule(*call)
+    )
+    world.mq.create_queue("q")
+    world.mq.enqueue_batch(mqlite.job("q", str(number), group_id="one") for number in range(40))
+
+    async def handle(message: Any) -> None:
+        # At a distance, the previous settlement's notification arrives only now.
+        inflights[0].mark_queues_ready(["q"])
+        await asyncio.sleep(0.005)
+        seen.append(int(message.text))
+
+    driven = Driven(world, handle, prefetch=0)
+    eventually(lambda: len(seen) == 40)
+    driven.stop()
+    assert seen == [*range(40)]
+    assert sum(early) < 20

@@ -61,7 +61,7 @@ class DistantServer:
 
         def on_request(data):
             nonlocal trip
-            if data == b"X\0\0\0\4":  # PostgreSQL's goodbye has no response.
+            if data in (b"X\0\0\0\4", b"H\0\0\0\4"):  # PostgreSQL's Terminate and Flush
                 return
             if trip.answered_at < float("inf"):
                 self.trips.append(trip := Trip(monotonic(), trip.connection))

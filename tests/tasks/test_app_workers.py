@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from mqlite import testing
 from mqlite.types.controls import FailureHandler
-from support.patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually, start
 
 SOURCE = """
 import pathlib, time
@@ -124,7 +124,9 @@ def test_a_subscriber_prefetches_only_on_request(has_task, options):
 
         app.prepare()
         mq.publish_batch("orders", [str(number) for number in range(100)])
-        with app.background():
-            eventually(lambda: len(held) == 100)
+        running = start(app.run, handle_signals=False)
+        eventually(lambda: len(held) == 100)
+        app.stop()
+        running.result(PATIENCE_S)
     assert (max(held) > 1) == bool(options)
     assert options or max(held) == 0

@@ -97,7 +97,9 @@ def enqueue_random_jobs(location, *, in_transaction):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["file", "postgres"])
-def test_the_shortcut_stores_the_same_rows_as_a_transaction(store, tmp_path):
+def test_the_shortcut_stores_the_same_rows_as_a_transaction(store, tmp_path, monkeypatch):
+    # Like any rollback on PostgreSQL, a wrong guess would skip a sequence number.
+    monkeypatch.setattr("mqlite.stores.postgres.guesses.Guesses.is_trusted", lambda *_: False)
     shortcut, general = (
         enqueue_random_jobs(
             tmp_path / f"{each}.db" if store == "file" else postgres.fresh_schema(),

@@ -159,3 +159,37 @@ def test_an_async_connection_counts_too(app, shop, commits):
 
     job = enqueue(app, flow)
     job.result() if commits else assert_not_committed(job)
+
+
+@pytest.mark.parametrize("fails_at", [2, 4])
+def test_a_checkpoint_in_finally_does_not_stand_for_the_failed_piece(app, shop, fails_at):
+    def flow():
+        done = current_task().restore("next", 2)
+        with shop.engine.connect() as connection:
+            try:
+                for number in range(done, 6):
+                    connection.execute(INSERT, {"id": number})
+                    shop.calls.call(f"row {number}", number == fails_at)
+                    connection.commit()
+                    done = number + 1
+            finally:
+                current_task().checkpoint("next", done)
+
+    enqueue(app, flow).result()
+    assert [*shop.orders()] == [1, 2, 3, 4, 5]
+
+
+def test_a_checkpoint_in_an_except_block_keeps_the_mark_of_the_one_before(app, shop):
+    def flow():
+        current_task().restore("next")
+        with writing(shop, "session") as add:
+            add(2)
+            current_task().checkpoint("next", 3)
+            try:
+                shop.calls.call("row 3", 1)
+            except ConnectionError:
+                current_task().checkpoint("next", 4)
+                raise
+
+    with pytest.raises(mqlite.JobFailed, match="StepNotCommitted"):
+        enqueue(app, flow).result()

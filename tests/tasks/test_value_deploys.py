@@ -182,7 +182,9 @@ def releases(head, field, arguments, place=PLACES[0]):
 def test_a_worker_that_lacks_a_set_field_leaves_the_job(mq, head, place):
     sent, lacking = releases(head, "dry_run: bool = False", "dry_run=True", place)
     app, read = deploy(mq, "argument", sent, lacking)
-    [warning] = run_requests(mq, stranded_jobs.describe(app._registry.find_check, ["default"]))
+    [warning], _ = run_requests(
+        mq, stranded_jobs.describe(app._registry.find_check, ["default"], owns_tasks=True)
+    )
     assert "has no field 'argument.dry" in warning
     with pytest.raises(mqlite.JobFailed, match=r"UnknownTask.*has no field 'argument\.dry"):
         read()
@@ -276,7 +278,9 @@ def test_an_older_worker_runs_nothing_of_a_newer_job(mq, begin):
         job = flow.enqueue()
         testing.work(new)
         job.signal("go")
-    [warning] = run_requests(mq, stranded_jobs.describe(old._registry.find_check, ["default"]))
+    [warning], _ = run_requests(
+        mq, stranded_jobs.describe(old._registry.find_check, ["default"], owns_tasks=True)
+    )
     assert "begun under version 2" in warning
     with testing.open_app(old, mq):
         testing.work(old)

@@ -75,7 +75,14 @@ def successors(mq, name):
         _, messages = mq._complete_and_lease(name, [message.lease], is_worker=True)
 
 
-STORIES = calls.messages, calls.worker_claims, task_claims, successors
+def grouped_jobs(mq, name):
+    mq.create_queue(name)
+    mq.enqueue_batch(mqlite.job(name, group_id="g") for _ in range(3))
+    for _ in range(3):
+        mq.complete_batch(name, mq.receive(name), results=[1])
+
+
+STORIES = calls.messages, calls.worker_claims, task_claims, successors, grouped_jobs
 
 
 @pytest.mark.parametrize("mode", ["standard", "group_fifo"])

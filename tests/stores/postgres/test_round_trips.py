@@ -14,6 +14,7 @@ import psycopg
 import pytest
 
 import mqlite
+from mqlite.requests.queues import CreateQueue
 from mqlite.requests.resumable import Park
 from mqlite.stores.postgres import joined, runner
 from support import postgres
@@ -341,3 +342,15 @@ def test_a_lost_race_for_an_id_makes_a_duplicate(site):
     holder.commit()
     assert waiting.result(PATIENCE_S).duplicate
     connection.commit()
+
+
+@pytest.mark.parametrize("to_savepoint", [False, True])
+def test_no_send_finds_a_queue_whose_creation_was_rolled_back(to_savepoint):
+    with mqlite.open(postgres.fresh_schema()) as mq, psycopg.connect(postgres.server()) as own:
+        own.execute("SAVEPOINT before")
+        mq.join(own).do(CreateQueue(name="new"))
+        for _ in range(2):
+            mq.join(own).send("new", "x")
+        own.execute("ROLLBACK TO before" if to_savepoint else "ROLLBACK; BEGIN")
+        with pytest.raises(mqlite.NotFound):
+            mq.join(own).send("new", "x")

@@ -96,12 +96,14 @@ class PrefetchWindow:
         self._sample_started_at = now
         self._settled_before_sample = self.settled_count
 
-    def discount_wait_for_claim(self, claim_began_at: float) -> None:
-        """Call this when a claim has found a backlog. If the window has run empty meanwhile, that
-        time is no slowness of the tasks. A distant worker would otherwise never claim ahead."""
-        if not (self.undelivered or self.unsettled):
-            empty_since = max(claim_began_at, self.last_settled_at)
-            self._sample_started_at += min(monotonic() - empty_since, _MAX_CLAIM_S)
+    @property
+    def empty_since(self) -> float | None:
+        return None if self.undelivered or self.unsettled else self.last_settled_at
+
+    def discount_wait_for_claim(self, since: float) -> None:
+        """Call this when an empty window has waited for a claim that found a backlog. That time is
+        no slowness of the tasks, and a distant worker would otherwise never claim ahead."""
+        self._sample_started_at += min(monotonic() - since, _MAX_CLAIM_S)
 
     def read_capacity_and_request_wakeup(self) -> int:
         """Returns `free_capacity` to the fetcher, which may then wait for more.

@@ -29,10 +29,13 @@ SAVEPOINT: Final = "SAVEPOINT joined_by_mqlite"
 RELEASE: Final = "RELEASE SAVEPOINT joined_by_mqlite"
 STAMP_SQL: Final = """(
     SELECT md5(concat_ws(' ', current_database(), 'mqlite_messages'::regclass::oid, min(applied_at),
-                         max(version), (SELECT max(xmin::text) FROM mqlite_catalog)))
+                         max(version), (SELECT max(xmin::text) FROM mqlite_catalog),
+                         nullif(current_setting('mqlite.own_stamp', true), '')))
       FROM mqlite_ledger)"""
 """`xmin` identifies the catalog's last change. Unlike the catalog version, it exists after every
 migration, and does not repeat after a failover."""
+SET_OWN_STAMP: Final = "SELECT set_config('mqlite.own_stamp', gen_random_uuid()::text, true)"
+"""Follows a new queue, which only its own transaction may find in the cache, because it can roll back."""
 _GUARD: Final = f"""
     SELECT WHERE {STAMP_SQL} = $1::text::json ->> 0 AND {catalog_lock.LOCK_SHARED_AS_CONDITION}
        AND {settings.IS_READ_COMMITTED_SQL} AND {settings.UNSUPPORTED_SETTING_SQL} IS NULL
